@@ -463,7 +463,7 @@ pub mod tasks {
 /// # Ok(()) }
 /// ```
 pub mod vms {
-    pub use folkmoot_base::vms::{Migration, Size, VmSpec};
+    pub use folkmoot_base::vms::{FailoverMode, Migration, Size, VmSpec};
     #[cfg(feature = "node")]
     pub use folkmoot_fleet::vms::{Power, Vm, VmCaller, VmError, VmStop};
     #[cfg(feature = "node")]

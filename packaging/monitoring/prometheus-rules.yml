@@ -12,8 +12,8 @@ groups:
           summary: "{{ $labels.kind }} fires on {{ $labels.instance }}. Run `folkmoot alerts` there."
           # Only the built-in alerts have an entry of their own.
           runbook: "docs/cluster/alerts.md#{{ if match `^(\
-            no_quorum|voter_lost|not_voting|key_rotated|set_back|partition|not_joined|name_shared|\
-            outdated_member|second_cluster|cloned|lag|diverged|mended|forked|forged|fenced|discarded|storage_failed|\
+            no_quorum|voter_lost|not_voting|key_rotated|set_back|partition|not_joined|name_shared|outdated_member|\
+            second_cluster|old_key|cloned|lag|diverged|mended|forked|forged|fenced|discarded|storage_failed|\
             rolled_back|writes_waiting|history_failed|history_damaged|checkpoint_stale|checkpoint_failed|\
             skewed|clock_behind|conflict_backlog|conflict_critical|conflict_recurring|vm_split|vm_down|\
             service_unavailable|job_failed|job_missed|queue_stuck|embeddings_failed|token_expiring|limit_near\

@@ -89,6 +89,7 @@ impl Driver {
                 // First apply the quarantined writes of replicas that are no longer fenced. These writes must not count
                 // as writes of this node.
                 self.world.hosts[host].process.iter_mut().for_each(|process| process.replica.take_in_released(now));
+                self.programs.evictions.note_absences(&self.world);
                 self.come_back(host);
                 self.write_own(host);
             }
@@ -133,6 +134,7 @@ impl Driver {
         let now = self.world.now(host);
         let Some(replica) = self.world.hosts[host].replica() else { return };
         for own in replica.own_writes(now) {
+            self.programs.evictions.on_own_write(&mut self.world, host, &own);
             self.world.probes.reached_if(Probe::Anchored, own == OwnWrite::Anchor);
             self.world.probes.reached_if(Probe::SettledByVote, matches!(own, OwnWrite::Vote(_)));
             let documents =

@@ -35,6 +35,7 @@ fn describe(event: &Event) -> String {
         Event::Partitioned(members) => {
             format!("cannot reach {}", members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
         }
+        Event::AtWork => "sees that a member has begun or ceased to work".to_owned(),
         Event::Neighbours => "needs other links".to_owned(),
         Event::ClusterKnown(_) => "knows its cluster".to_owned(),
         Event::Refused { peer, refusal } => plain(&format!("{peer} refuses this node: {refusal:?}")),
@@ -168,6 +169,7 @@ impl Driver {
             Event::Refused { refusal: Refusal::NameTaken { .. }, .. } => {
                 self.world.due_at(host, self.world.now_us, Due::Refused)
             }
+            Event::AtWork => {}
             Event::Liveness { .. } | Event::Neighbours | Event::ClusterKnown(_) | Event::Refused { .. } => {}
         }
     }

@@ -10,10 +10,13 @@ use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_core::engine::consensus::{FieldsOutcome, QuorumError, QuorumReply, QuorumResult, Voters};
 use folkmoot_core::engine::members::eviction::departure;
+use folkmoot_core::engine::members::expiry::Absence;
+use folkmoot_core::engine::own::OwnWrite;
 
 use super::driver::Driver;
 use super::oracle::decisions::Asked;
 use super::oracle::evictions::History;
+use super::oracle::expiry::Absences;
 use super::oracle::locks;
 use super::probe::Probe;
 use super::quorum_requests::{Question, Request};
@@ -35,6 +38,7 @@ pub struct Evictions {
     /// The faults that have ended in an eviction.
     done: BTreeSet<usize>,
     pub history: History,
+    absences: Absences,
 }
 
 #[derive(Debug)]
@@ -142,6 +146,36 @@ impl Evictions {
             writes.push((attempt.address, Write::Edits(vec![departure()])));
         }
         writes
+    }
+
+    /// Notes which hosts the side with the quorum is without. Call this on each tick.
+    pub(super) fn note_absences(&mut self, world: &World) {
+        if world.plan.scenario.cluster.expire_after.is_none() {
+            return;
+        }
+        let is_up = |host: &usize| world.hosts[*host].is_up();
+        let reaches = |from: usize, to: usize| is_up(&to) && world.network.has_route(from, to);
+        let has_quorum = |host: &usize| {
+            let ballots = world.hosts[*host].replica().map(|replica| replica.ballots());
+            let voters = ballots.filter(|it| it.is_voter(&world.hosts[*host].node)).and_then(|it| it.voters());
+            voters
+                .is_some_and(|it| it.is_quorum(|voter| world.host_of(&voter.node).is_some_and(|to| reaches(*host, to))))
+        };
+        let deciders = Vec::from_iter((0..world.hosts.len()).filter(is_up).filter(has_quorum));
+        let absent = (0..world.hosts.len()).filter(|host| !deciders.iter().any(|voter| reaches(*voter, *host)));
+        self.absences.note(Some(&absent.collect()).filter(|_| !deciders.is_empty()), world.now_us);
+    }
+
+    /// Call this before a node makes one of its own writes.
+    pub(super) fn on_own_write(&mut self, world: &mut World, host: usize, own: &OwnWrite) {
+        let OwnWrite::Absences(due) = own else { return };
+        let after_ms = world.plan.scenario.cluster.expire_after.map_or(u64::MAX / 1_000, |after| after.0);
+        for (member, _) in due.iter().filter(|(_, absence)| *absence == Absence::Expired) {
+            self.history.leaves(*member);
+            world.probes.reached(Probe::MemberExpired);
+            let verdict = world.host_of(member).map(|lost| self.absences.check(lost, after_ms, world.now_us));
+            world.record_verdict(host, verdict.unwrap_or(Ok(())));
+        }
     }
 
     pub(super) fn on_changed(&mut self, world: &mut World, host: usize, names: &[Arc<str>]) {

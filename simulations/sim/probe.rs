@@ -133,6 +133,8 @@ probes! {
     VmRenewed, "a host renews the lease of its VM";
     VmStopped, "a host stops a VM";
     VmTakenOver, "a host takes over a VM that its last host did not release";
+    VmOutlivedLease, "a VM with manual failover runs on after its lease has ended";
+    VmBecameAuto, "a supervisor learns that manual failover ends";
     VmLapsed, "a VM is freed after the lease of its host ran out";
     VmWriteRefused, "a disk refuses a write of a VM with an old token";
     VmMigrated, "a VM starts at the target of its migration";
@@ -152,6 +154,7 @@ probes! {
     RepeatAfterRestart, "a restarted node applies a write that no member has";
     Evicted, "a quorum evicts a lost member";
     EvictionRefused, "an eviction is refused because there is no quorum";
+    MemberExpired, "a voter lets an absent member expire";
     CameBack, "an evicted member returns and announces itself";
     ServiceShown, "a node shows the result of the owner's check of a service in time";
     ServiceTakenOver, "a node shows the result of a standby's check of a service in time";

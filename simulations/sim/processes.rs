@@ -5,6 +5,7 @@ use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::disk::persist::DiskWrite;
 use folkmoot_core::engine::hooks::{Hooks, Mutant};
+use folkmoot_core::engine::members::expiry::Expiry;
 use folkmoot_core::engine::{Awaited, Config, Input, LoadError, Loaded, Replica, Ticket};
 
 use super::disk::{Damage, DiskFault};
@@ -54,6 +55,7 @@ impl World {
         {
             incarnation = last.incarnation.0;
         }
+        let after_ms = self.plan.scenario.cluster.expire_after.map_or(Expiry::LASTING.after_ms, |after| after.0);
         Config {
             name: self.hosts[host].name.clone(),
             incarnation: Incarnation(incarnation),
@@ -63,6 +65,7 @@ impl World {
             disk_id: self.hosts[host].disk.id,
             max_clock_skew_ms: 500,
             replace_voters_after_ms: REPLACE_VOTERS_AFTER_MS,
+            expiry: Expiry { after_ms, ..Expiry::LASTING },
             region: self.network.region(host).to_owned(),
             software: "simulated".into(),
             limits: self.limits,

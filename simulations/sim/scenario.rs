@@ -111,6 +111,12 @@ pub struct Cluster {
     /// The nodes that have the setting `vote = off`.
     #[serde(skip_serializing_if = "Vec::is_empty", with = "names")]
     pub non_voting: Vec<usize>,
+    /// The setting `expire_after` of all nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expire_after: Option<Millis>,
+    /// If true, supervisors run the VMs of the workload, and operators change their failover.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub manual_failover: bool,
 }
 
 /// The behaviour of the links without faults.
@@ -296,6 +302,8 @@ impl Default for Cluster {
             earlier_starts: 0,
             ageing: None,
             non_voting: Vec::new(),
+            expire_after: None,
+            manual_failover: false,
         }
     }
 }

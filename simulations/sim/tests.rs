@@ -336,6 +336,15 @@ fn planted_bugs_of_the_services_are_found() {
 
 #[test]
 #[ignore = "slow: tries many seeds"]
+fn planted_bugs_of_expiry_and_manual_failover_are_found() {
+    check_found("members-expire", Mutant::ExpiredByMinority, "expiry");
+    for mutant in [Mutant::ManualTakenOver, Mutant::AutoAtOnce] {
+        check_found("vms-outlive-the-quorum", mutant, "vms");
+    }
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_quiet_links_are_found() {
     for mutant in [Mutant::DoubtKept, Mutant::NeverSwept, Mutant::OldAnswersCount] {
         check_found("quiet-links", mutant, "members");

@@ -11,8 +11,10 @@ use folkmoot_core::document::plan::Write;
 use folkmoot_fleet::capacity::{Amounts, Capacities};
 use folkmoot_fleet::deciding::read_decided;
 use folkmoot_fleet::host::either;
-use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper};
-use folkmoot_fleet::vms::{COLLECTION, Power, Vm, VmSpec, Vms as Workflows, fields_of};
+use folkmoot_fleet::leases::{LeaseKeeper, read_lock};
+use folkmoot_fleet::vms::{
+    COLLECTION, FailoverMode, Power, Vm, VmCaller, VmRenewer, VmSpec, Vms as Workflows, fields_of,
+};
 use folkmoot_fleet::{Host, capacity};
 use serde_json::Map;
 
@@ -55,6 +57,8 @@ struct Owner {
     token: u64,
     /// When the lease ends, on the host's own clock.
     ends: Duration,
+    /// True if the VM runs on after that.
+    is_lasting: bool,
 }
 
 fn id(vm: usize) -> String {
@@ -94,7 +98,8 @@ impl Vms {
     /// Starts the worker of a host, together with its process.
     pub(super) fn on_start(world: &mut World, host: usize) {
         if world.plan.scenario.workload.mix.contains_key(&Kind::Vm) {
-            world.begin_flow(host, None, (0..VMS_MAX).map(name).chain([room_of(host)]).collect(), tidy);
+            let (documents, caller) = ((0..VMS_MAX).map(name).chain([room_of(host)]).collect(), caller_in(world));
+            world.begin_flow(host, None, documents, move |sim_host| tidy(sim_host, caller));
         }
     }
 
@@ -115,6 +120,7 @@ impl Vms {
         match self.rng.below(20) {
             0 => Self::offer_room(world, home, transaction),
             1 => Self::stop_with_invented_token(world, place, &to),
+            2..5 if world.plan.scenario.cluster.manual_failover => Self::change_failover(world, place, draw < 6),
             _ => return self.operate(world, place, draw, to),
         }
         None
@@ -124,6 +130,8 @@ impl Vms {
         let (home, vm) = (place.0, vm_at(world, place)?);
         let is_awaited = vm.migration.as_ref().map(|migration| migration.to == worker(home));
         match self.owners.get(&place).map(|owner| owner.token) {
+            // A run must last until the next fault.
+            Some(_) if world.plan.scenario.cluster.manual_failover && self.rng.happens(0.8) => {}
             Some(_) if draw < 4 => self.guest_writes(world, place),
             Some(_) if draw < 5 => Self::order_stop(world, place),
             Some(token) if draw < 6 => world.begin_flow(home, None, vec![name(place.1)], move |sim_host| async move {
@@ -168,6 +176,31 @@ impl Vms {
         });
     }
 
+    fn change_failover(world: &mut World, (home, vm): Place, is_manual: bool) {
+        let mode = if is_manual { FailoverMode::Manual } else { FailoverMode::Auto };
+        world.begin_flow(home, None, vec![name(vm)], move |sim_host| async move {
+            let _ = Workflows::on(sim_host).set_failover(&id(vm), mode).await;
+        });
+    }
+
+    /// An operator sees that a host is off, and reports that its VM has ended.
+    fn confirm_end(world: &mut World, (home, vm): Place, lost: usize) {
+        world.begin_flow(home, None, vec![name(vm), room_of(lost)], move |sim_host| async move {
+            if let Ok(lock) = read_lock(&sim_host, &name(vm)).await {
+                let _ = Workflows::on(sim_host).stop_as(VmCaller::Supervisor, &id(vm), &worker(lost), lock.token).await;
+            }
+        });
+    }
+
+    /// Runs a VM at `home`. With manual failover, its last host must run it, or be reported as off.
+    fn run_last(&mut self, world: &mut World, (home, vm): Place) {
+        let host = vm_at(world, (home, vm)).filter(|vm| !vm.failover.is_auto()).and_then(|vm| vm.host);
+        match (0..world.hosts.len()).find(|index| Some(worker(*index)) == host) {
+            Some(lost) if world.hosts[lost].process.is_none() => Self::confirm_end(world, (home, vm), lost),
+            last => self.run_vm(world, (last.unwrap_or(home), vm), false),
+        }
+    }
+
     /// Gives the worker of a host enough capacity for all VMs.
     fn offer_room(world: &mut World, home: usize, transaction: &mut Transaction) {
         let Ok(address) = Address::parse(&room_of(home)) else { return };
@@ -182,9 +215,9 @@ impl Vms {
 
     fn run_vm(&mut self, world: &mut World, place: Place, is_awaited: bool) {
         let lease = Duration::from_millis(self.rng.between(200, 1_500));
-        let documents = vec![name(place.1), room_of(place.0)];
+        let (documents, caller) = (vec![name(place.1), room_of(place.0)], caller_in(world));
         world.begin_flow(place.0, Some(name(place.1)), documents, move |sim_host| {
-            serve(sim_host, place.1, lease, is_awaited)
+            serve(sim_host, caller, place.1, lease, is_awaited)
         });
     }
 
@@ -209,10 +242,12 @@ impl Vms {
         }
     }
 
-    fn vm_renewed(&mut self, world: &mut World, place: Place, ends: Duration) {
+    fn vm_renewed(&mut self, world: &mut World, place: Place, ends: Duration, is_lasting: bool) {
         world.probes.reached(Probe::VmRenewed);
         if let Some(owner) = self.owners.get_mut(&place) {
-            owner.ends = ends;
+            world.probes.reached_if(Probe::VmOutlivedLease, owner.is_lasting && world.clock(place.0) > owner.ends);
+            world.probes.reached_if(Probe::VmBecameAuto, owner.is_lasting && !is_lasting);
+            (owner.ends, owner.is_lasting) = (ends, is_lasting);
         }
         self.check_owner(world, place);
     }
@@ -229,7 +264,9 @@ impl Vms {
     /// Checks that no other host runs the VM. A paused host counts as an owner until its lease ends.
     fn check_owner(&mut self, world: &mut World, place: Place) {
         let Some(token) = self.owners.get(&place).map(|owner| owner.token) else { return };
-        let counts = |(host, _): &Place, owner: &Owner| !world.hosts[*host].paused || world.clock(*host) < owner.ends;
+        let counts = |(host, _): &Place, owner: &Owner| {
+            !world.hosts[*host].paused || owner.is_lasting || world.clock(*host) < owner.ends
+        };
         let others = self.owners.iter().filter(|(other, _)| other.1 == place.1 && **other != place);
         let others: Vec<(usize, u64)> =
             others.filter(|(other, owner)| counts(other, owner)).map(|(other, owner)| (other.0, owner.token)).collect();
@@ -254,27 +291,31 @@ impl Vms {
     }
 }
 
+fn caller_in(world: &World) -> VmCaller {
+    if world.plan.scenario.cluster.manual_failover { VmCaller::Supervisor } else { VmCaller::Other }
+}
+
 /// Runs a VM until the host loses the lease, or until an operator orders a stop.
-async fn serve(host: SimHost, vm: usize, lease: Duration, is_awaited: bool) {
+async fn serve(host: SimHost, caller: VmCaller, vm: usize, lease: Duration, is_awaited: bool) {
     if !host.reserves_vm(vm) {
         return;
     }
     let (vms, worker, place) = (Workflows::on(host.clone()), worker(host.index()), (host.index(), vm));
-    if let Ok(run) = vms.run(&id(vm), &worker, lease, Duration::ZERO).await {
+    if let Ok(run) = vms.run_as(caller, &id(vm), &worker, lease, Duration::ZERO).await {
         let token = run.grant.token;
-        let mut keeper = LeaseKeeper::of(HostRenewer(host.clone()), &run.grant, lease);
+        let mut keeper = LeaseKeeper::of(VmRenewer::new(vms.clone()), &run.grant, lease);
         // The answer can arrive so late that the lease is about to end. Then the host does not start the VM.
         if keeper.check().is_ok() {
-            let owner = Owner { token, ends: keeper.ends_at() };
+            let owner = Owner { token, ends: keeper.ends_at(), is_lasting: false };
             host.report(move |programs, world| programs.vms.vm_runs(world, place, owner, is_awaited));
             while let Ok(Ok(())) = either(keeper.renewed(), host.stop_ordered(vm)).await {
-                let ends = keeper.ends_at();
-                host.report(move |programs, world| programs.vms.vm_renewed(world, place, ends));
+                let (ends, is_lasting) = (keeper.ends_at(), keeper.is_lasting());
+                host.report(move |programs, world| programs.vms.vm_renewed(world, place, ends, is_lasting));
             }
             host.report(move |programs, _| _ = programs.vms.owners.remove(&place));
             host.reached(Probe::VmStopped);
         }
-        let stopped = vms.stop(&id(vm), &worker, token).await;
+        let stopped = vms.stop_as(caller, &id(vm), &worker, token).await;
         if stopped.is_ok_and(|stopped| stopped.unreleased.is_none()) {
             host.report(move |programs, _| _ = programs.vms.freed.insert((vm, token)));
         }
@@ -285,13 +326,13 @@ async fn serve(host: SimHost, vm: usize, lease: Duration, is_awaited: bool) {
 /// Cleans up what an earlier process of this host left behind. Stops the VMs that are still listed as running here, and
 /// releases unused capacity. The cleanup repeats, because the node may learn of these leftovers late, or may reach no
 /// quorum.
-async fn tidy(host: SimHost) {
+async fn tidy(host: SimHost, caller: VmCaller) {
     let (vms, capacities, worker) = (Workflows::on(host.clone()), Capacities::on(host.clone()), worker(host.index()));
     loop {
         for vm in (0..VMS_MAX).filter(|vm| host.reserves_vm(*vm)) {
             let ran = vms.get(&id(vm)).ok().filter(|vm| vm.running_on.contains(&worker));
             if let Some(token) = ran.and_then(|vm| vm.running_under.get(&worker).copied()) {
-                let _ = vms.stop(&id(vm), &worker, token).await;
+                let _ = vms.stop_as(caller, &id(vm), &worker, token).await;
             }
             host.releases_vm(vm);
         }
@@ -333,7 +374,7 @@ impl Simulation {
             are_idle && left(driver).is_empty() && taken(driver).is_empty()
         };
         let are_run = self.pursue(self.driver.world.now_us + END_US, 300_000, are_done, |driver| {
-            left(driver).into_iter().for_each(|vm| driver.programs.vms.run_vm(&mut driver.world, (home, vm), false));
+            left(driver).into_iter().for_each(|vm| driver.programs.vms.run_last(&mut driver.world, (home, vm)));
         });
         if !are_run {
             let (left, taken) = (left(&self.driver), taken(&self.driver));

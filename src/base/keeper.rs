@@ -29,6 +29,11 @@ pub trait Renewer {
     /// Asks once for a renewal. Returns the new end of the lease.
     fn renew(&self, name: &str, token: u64) -> impl Future<Output = Result<Self::Time, NotRenewed>> + Send;
 
+    /// True if the last renewal has said that nobody takes the lock when its lease ends.
+    fn is_lasting(&self) -> bool {
+        false
+    }
+
     /// True if the simulator planted the bug that the holder is not told of the end of its lease.
     #[doc(hidden)]
     fn hides_loss(&self) -> bool {
@@ -97,6 +102,11 @@ impl<H: Renewer> LeaseKeeper<H> {
         self.lease.stop_at()
     }
 
+    /// True while the holder may go on beyond [`LeaseKeeper::stop_at`]. Only a renewal changes this.
+    pub fn is_lasting(&self) -> bool {
+        self.host.is_lasting()
+    }
+
     /// Waits until a renewal is due, and renews the lease once. Returns an error if the lock is lost. Also returns an
     /// error if no renewal has succeeded and only a fifth of the lease is left.
     pub async fn renewed(&mut self) -> Result<(), Lost> {
@@ -113,8 +123,10 @@ impl<H: Renewer> LeaseKeeper<H> {
                 }
                 return Err(lost);
             }
-            self.host.wait_until(first.take().unwrap_or(self.lease.due())).await;
-            match either(self.host.renew(&self.name, self.token), self.host.wait_until(self.lease.stop_at())).await {
+            let due = if self.is_lasting() { self.lease.renew_at() } else { self.lease.due() };
+            self.host.wait_until(first.take().unwrap_or(due)).await;
+            let give_up_at = if self.is_lasting() { self.host.time() + self.length / 2 } else { self.lease.stop_at() };
+            match either(self.host.renew(&self.name, self.token), self.host.wait_until(give_up_at)).await {
                 Ok(Ok(expires)) => {
                     self.lease.renewed(expires - self.length);
                     // If this process was paused, it may see the renewal only after the lease has ended.
@@ -140,7 +152,7 @@ impl<H: Renewer> LeaseKeeper<H> {
 
     fn runs_out(&self) -> Option<Lost> {
         let (now, ends) = (self.host.time(), self.lease.ends_at());
-        if self.lease.duty(now) != Duty::Stop {
+        if self.lease.duty(now) != Duty::Stop || self.is_lasting() {
             return None;
         }
         let left = if now < ends { ends - now } else { Duration::ZERO };

@@ -51,6 +51,11 @@ impl<T: Copy + Ord + Add<Duration, Output = T>> Lease<T> {
         self.renew_at = now + AGAIN;
     }
 
+    /// The time of the next attempt to renew.
+    pub fn renew_at(&self) -> T {
+        self.renew_at
+    }
+
     /// When the holder must stop its work, unless a renewal succeeds.
     pub fn stop_at(&self) -> T {
         self.stop_at

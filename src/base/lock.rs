@@ -88,6 +88,12 @@ pub enum QuorumError {
          `folkmoot members recover`. Nothing was changed"
     )]
     LostVote,
+    /// The cluster has gone on without this node.
+    #[error(
+        "no quorum: this node has an old cluster key, so the key was rotated or the cluster was restored without it. \
+         Nothing was changed. Ask another node"
+    )]
+    OldKey,
     /// This node has not reached its cluster yet. Nothing was changed.
     #[error("no quorum: this node has not reached its cluster yet, and knows no voters. Nothing was changed")]
     NoVoters,

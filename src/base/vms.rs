@@ -31,6 +31,29 @@ pub struct VmSpec {
     /// The settings of each network interface, by its name.
     #[serde(default)]
     pub network: BTreeMap<String, Json>,
+    /// `manual` needs a quorum.
+    #[serde(default, skip_serializing_if = "FailoverMode::is_auto")]
+    pub failover: FailoverMode,
+}
+
+/// Says what happens to a VM whose host cannot renew its lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum FailoverMode {
+    /// The supervisor stops the VM, and a standby takes it over.
+    #[default]
+    Auto,
+    /// The VM keeps running. No other worker gets it until somebody reports that it has ended.
+    Manual,
+    /// Like `manual`, until the supervisor has confirmed the change to `auto` that has this number.
+    BecomingAuto(u32),
+}
+
+impl FailoverMode {
+    /// True if another worker may take the VM when its lease has ended.
+    pub fn is_auto(&self) -> bool {
+        *self == Self::Auto
+    }
 }
 
 /// A planned migration of a VM from its current host to a new host.

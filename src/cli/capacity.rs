@@ -80,6 +80,7 @@ pub async fn capacity(RemoteArgs { api, command }: RemoteArgs<CapacityCommand>, 
     let capacity = client.capacity();
     match command {
         CapacityCommand::Set { worker, limits } => {
+            crate::worker::warn_of_misspelling(&limits, output);
             let set = capacity.set_limits(&worker, &limits.into_iter().collect()).await?;
             output.either(&set, || format!("the limits of {worker} are {}", list_of(&set.limits)))
         }

@@ -88,7 +88,9 @@ pub fn rotated(rotation: &Rotation) -> String {
     let mut text = format!("the cluster now uses key {}. Earlier join strings no longer work", rotation.number);
     text += "\nif your hosts have a join file, write the output of `folkmoot invite` into it on each host";
     if rotation.ca_replaced {
-        text += "\nthe API has a new certificate authority. Clients on other hosts need a new client string";
+        text += "\nthe API has a new certificate authority. Clients on other hosts need a new client string: each \
+                 client that connects over TLS fails from now on, even with a valid token. `folkmoot token ls` lists \
+                 them. Clients that use the socket are not affected";
     }
     for name in &rotation.missed {
         let advice = "write the new string into its join file, or give it to --join. Then restart that node";

@@ -101,11 +101,14 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
         }
         MembersCommand::Rm { member, yes, keep_key, force } => {
             let view = client.cluster_view().await?;
-            let known = named(&view, &member)?;
-            if !yes {
-                return Err(Error::Usage(eviction_preview(known, force)));
-            }
-            let evicted = client.members().evict(&known.node, &actor_name(None), keep_key, force).await?;
+            let node = match named(&view, &member) {
+                Ok(known) if !yes => return Err(Error::Usage(eviction_preview(known, force))),
+                Ok(known) => &known.node,
+                // An expired member is not listed.
+                Err(_) if yes && member.parse::<folkmoot_core::clock::NodeId>().is_ok() => &member,
+                Err(error) => return Err(error),
+            };
+            let evicted = client.members().evict(node, &actor_name(None), keep_key, force).await?;
             output.either(&evicted, || Block(eviction(&word(&member), &evicted)))
         }
         MembersCommand::Leave(args) => leave(args, &client, output).await,

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 use folkmoot_client::Client;
-use folkmoot_contract::{Vm, VmDisk, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
+use folkmoot_contract::{Vm, VmDisk, VmFailover, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
 use folkmoot_core::engine::consensus::LeaseState;
-use folkmoot_fleet::vms::{Migration, VmError, VmSpec};
+use folkmoot_fleet::vms::{FailoverMode, Migration, VmError, VmSpec};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, word_of};
 use serde_json::json;
@@ -29,7 +29,7 @@ Examples:
   folkmoot vm grow 7 root 20480
   folkmoot vm snapshot 7 before-upgrade
 
-Without a quorum, no VM starts or moves.")]
+Without a quorum, no VM starts or moves, and only those with manual failover keep running.")]
 #[command(mut_subcommands = describe_id("ID", "The VM's id"))]
 pub enum VmCommand {
     /// Create a stopped VM
@@ -48,6 +48,9 @@ pub enum VmCommand {
         /// The network interfaces, as a JSON object
         #[arg(long, value_name = "JSON", default_value = "{}")]
         network: String,
+        /// What happens if the host cannot renew the lease
+        #[arg(long, value_name = "MODE", default_value = "auto")]
+        failover: Mode,
         #[command(flatten)]
         key: KeyArg,
     },
@@ -84,6 +87,17 @@ pub enum VmCommand {
         #[arg(long, value_name = "WORKER")]
         to: String,
     },
+    /// Choose what happens to a VM whose host cannot renew its lease. Needs a quorum
+    Failover {
+        /// The new mode. A supervisor follows it within a sixth of its lease
+        mode: Mode,
+        /// The VM's id
+        #[arg(required_unless_present = "all")]
+        id: Option<String>,
+        /// Change all VMs
+        #[arg(long, conflicts_with = "id")]
+        all: bool,
+    },
     /// Add a disk, or make one larger
     Grow {
         /// The VM's id
@@ -111,6 +125,23 @@ pub enum VmCommand {
     Ls,
 }
 
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum Mode {
+    /// The VM stops, and a standby takes it over
+    Auto,
+    /// The VM keeps running, and only a person moves it
+    Manual,
+}
+
+impl From<Mode> for FailoverMode {
+    fn from(mode: Mode) -> Self {
+        match mode {
+            Mode::Auto => Self::Auto,
+            Mode::Manual => Self::Manual,
+        }
+    }
+}
+
 impl VmCommand {
     pub fn is_supervisor(&self) -> bool {
         matches!(self, Self::Run(args) if !args.command.is_empty())
@@ -121,9 +152,9 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
     let client = api.client()?;
     let vms = client.vms();
     match command {
-        VmCommand::Create { id, cpus, memory_mb, disks, network, key } => {
+        VmCommand::Create { id, cpus, memory_mb, disks, network, failover, key } => {
             let (disks, network) = (disks.into_iter().collect(), input::fields(&network)?.into_iter().collect());
-            let spec = VmSpec { cpus, memory_mb, disks, network };
+            let spec = VmSpec { cpus, memory_mb, disks, network, failover: failover.into() };
             let client = client.with_idempotency_key(key.idempotency_key);
             output.either(&client.vms().create(&id, &spec).await?, || format!("created VM {id}"))
         }
@@ -167,6 +198,20 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
                 }
             })
         }
+        VmCommand::Failover { mode, id: Some(id), .. } => set_failover(&client, &id, mode, output).await,
+        VmCommand::Failover { mode, .. } => {
+            let mut after = None;
+            loop {
+                let page = vms.list(after).await?;
+                for vm in &page.items {
+                    set_failover(&client, &vm.id, mode, output).await?;
+                }
+                after = page.next;
+                if after.is_none() {
+                    return Ok(());
+                }
+            }
+        }
         VmCommand::Grow { id, disk, size_mb } => {
             let request = VmDisk { disk, size_mb };
             let receipt = vms.grow_disk(&id, &request).await?;
@@ -190,6 +235,17 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
             output.list(table, async |after| vms.list(after).await, |vm| !vm.stale.is_empty(), cells).await
         }
     }
+}
+
+async fn set_failover(client: &Client, id: &str, mode: Mode, output: Output) -> Result<(), Error> {
+    let VmFailover { failover } = client.vms().set_failover(id, &VmFailover { failover: mode.into() }).await?;
+    output.either(&json!({ "id": id, "failover": failover }), || match failover {
+        FailoverMode::Auto => format!("VM {id} has automatic failover"),
+        FailoverMode::Manual => format!("VM {id} has manual failover"),
+        FailoverMode::BecomingAuto(_) => {
+            format!("VM {id} gets automatic failover when its supervisor has confirmed it")
+        }
+    })
 }
 
 /// The token of the host, if a supervisor runs the VM there.
@@ -241,7 +297,8 @@ fn end(id: &str, worker: &str, stopped: &VmStopped, host: Option<&str>) -> Strin
 fn cells(vm: &Vm) -> [String; 4] {
     let lease = (vm.lease == Some(LeaseState::Unknown)).then_some("lease unknown");
     let kept = vm.keep_stopped.then_some(if vm.host.is_some() { "stopping" } else { "kept stopped" });
-    let notes: Vec<&str> = vm.split.then_some("SPLIT").into_iter().chain(kept).chain(lease).collect();
+    let manual = (!vm.failover.is_auto()).then_some("manual failover");
+    let notes: Vec<&str> = vm.split.then_some("SPLIT").into_iter().chain(kept).chain(manual).chain(lease).collect();
     [vm.id.clone(), word_of(&json!(vm.power)), vm.host.clone().unwrap_or_default(), notes.join(", ")]
 }
 

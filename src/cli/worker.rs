@@ -143,10 +143,22 @@ pub struct ResourceArgs {
 }
 
 impl ResourceArgs {
-    fn named(self) -> Resources {
+    fn named(self, output: Output) -> Resources {
+        warn_of_misspelling(&self.resources, output);
         let own = [("cpus", self.cpus), ("memory_mb", self.memory_mb)];
         let own = own.into_iter().filter_map(|(name, amount)| Some((name.to_owned(), amount?)));
         Resources(own.chain(self.resources).collect())
+    }
+}
+
+/// A VM needs `cpus` and `memory_mb`. A limit under a similar name would not apply to it.
+pub fn warn_of_misspelling(resources: &[(String, u64)], output: Output) {
+    for (name, _) in resources {
+        let starts = |starts: &[&str]| starts.iter().any(|start| name.to_lowercase().starts_with(start));
+        let meant = [("cpus", starts(&["cp", "cup", "core", "vcp"])), ("memory_mb", starts(&["mem", "ram"]))];
+        if let Some((meant, _)) = meant.iter().find(|(meant, is_similar)| *is_similar && meant != name) {
+            output.say(format!("warning: VMs do not count against `{name}`. Did you mean `{meant}`?"));
+        }
     }
 }
 
@@ -166,10 +178,10 @@ pub struct SpecArgs {
 
 impl SpecArgs {
     /// Returns the worker's id and its new settings. If any resources are given, they replace all earlier resources.
-    fn spec(self) -> (String, WorkerSpec) {
+    fn spec(self, output: Output) -> (String, WorkerSpec) {
         let set = self.labels.into_iter().map(|(name, value)| (name, Some(value)));
         let unset = self.no_labels.into_iter().map(|name| (name, None));
-        let capacity = Some(self.capacity.named()).filter(|capacity| !capacity.0.is_empty());
+        let capacity = Some(self.capacity.named(output)).filter(|capacity| !capacity.0.is_empty());
         (self.id, WorkerSpec { capacity, labels: set.chain(unset).collect() })
     }
 }
@@ -180,11 +192,11 @@ pub async fn worker(RemoteArgs { api, command }: RemoteArgs<WorkerCommand>, outp
     let tell = |receipt: Receipt, id: &str, now: &str| output.either(&receipt, || format!("worker {id} {now}"));
     match command {
         WorkerCommand::Register(args) => {
-            let (id, spec) = args.spec();
+            let (id, spec) = args.spec(output);
             tell(workers.register(&id, &spec).await?, &id, "is registered")
         }
         WorkerCommand::Update(args) => {
-            let (id, spec) = args.spec();
+            let (id, spec) = args.spec(output);
             tell(workers.update(&id, &spec).await?, &id, "is updated")
         }
         WorkerCommand::Heartbeat { id, running } => {
@@ -217,7 +229,7 @@ pub async fn worker(RemoteArgs { api, command }: RemoteArgs<WorkerCommand>, outp
         }
         WorkerCommand::Assign { needs, labels, ranking, limit } => {
             let (labels, by) = (labels.unwrap_or_default(), ranking.ranking());
-            let needs = WorkNeeds { needs: needs.named(), labels, by, limit };
+            let needs = WorkNeeds { needs: needs.named(output), labels, by, limit };
             let ranked = workers.assign(&needs).await?;
             match ranked.candidates.is_empty() {
                 true => Err(Error::Nothing(nobody(&ranked.left_out))),

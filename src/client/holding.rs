@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::VmRenewal;
 use folkmoot_contract::base::keeper::{LeaseKeeper, Lost, NotRenewed, Renewer};
 use folkmoot_contract::base::lock::{Grant, LockError};
+use folkmoot_contract::base::vms::FailoverMode;
 use folkmoot_contract::boot_clock::{boot_time, sleep_until};
 use tokio::sync::watch;
 
@@ -33,13 +35,15 @@ pub struct Holding<'n> {
     grant: Grant<Duration>,
     lease: Duration,
     is_cancelled: watch::Sender<bool>,
+    /// The mode of a supervised VM at the last renewal.
+    failover: watch::Sender<FailoverMode>,
 }
 
 impl<'n> Holding<'n> {
     /// `asked` is the [`boot_time`] just before the request that got the token.
     pub fn new(nodes: &'n Failover, kind: Leased, name: &str, token: u64, asked: Duration, lease: Duration) -> Self {
         let grant = Grant { name: name.to_owned(), holder: String::new(), token, expires: asked + lease };
-        Self { nodes, kind, grant, lease, is_cancelled: watch::Sender::new(false) }
+        Self { nodes, kind, grant, lease, is_cancelled: watch::Sender::new(false), failover: watch::Sender::default() }
     }
 
     /// The fencing token of the grant.
@@ -101,7 +105,10 @@ impl<'n> Holding<'n> {
         let (asked, Grant { name, token, .. }) = (boot_time(), &self.grant);
         match self.kind {
             Leased::Lock => drop(client.locks().renew(name, *token).await?),
-            Leased::Vm => drop(client.vms().renew(name, *token).await?),
+            Leased::Vm => {
+                let renewal = VmRenewal { token: *token, failover: *self.failover.borrow() };
+                self.failover.send_replace(client.vms().renew_following(name, &renewal).await?.failover);
+            }
             Leased::Task => {
                 if client.tasks().renew(name, *token).await?.cancel {
                     self.is_cancelled.send_replace(true);
@@ -129,6 +136,10 @@ impl Renewer for &Holding<'_> {
         let limit = if self.nodes.has_several_nodes() { self.lease / 5 } else { ATTEMPT_TIME_MIN.max(self.lease / 5) };
         let renewal = self.nodes.once(limit.min(DECISION_TIME), |client| self.renew_at(client)).await;
         Ok(renewal?)
+    }
+
+    fn is_lasting(&self) -> bool {
+        *self.failover.borrow() == FailoverMode::Manual
     }
 }
 

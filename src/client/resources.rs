@@ -97,6 +97,10 @@ resources! {
         run[id](request: &VmRunRequest) -> VmRun = POST "/v1/vms/{id}/run" request;
         /// Extends the lease of a running VM.
         renew[id](token: u64) -> VmRun = PUT "/v1/vms/{id}/run" FencingToken { token };
+        /// Extends the lease for a supervisor, which follows the failover of the VM.
+        renew_following[id](request: &VmRenewal) -> VmRun = PUT "/v1/vms/{id}/run" request;
+        /// Chooses automatic or manual failover.
+        set_failover[id](request: &VmFailover) -> VmFailover = PUT "/v1/vms/{id}/failover" request;
         /// Reports that a VM has stopped, and ends its lease.
         stop[id](request: &VmStopRequest) -> VmStopped = DELETE "/v1/vms/{id}/run" request;
         /// Reads a VM for its supervisor or a standby, and shows that this worker is alive.

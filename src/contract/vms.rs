@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_base::lease::LeaseState;
-use folkmoot_base::vms::{Migration, Size};
+use folkmoot_base::vms::{FailoverMode, Migration, Size};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -37,6 +37,29 @@ pub struct VmRun {
     pub worker: String,
     /// The milliseconds until the lease ends, unless it is renewed.
     pub expires_in_ms: u64,
+    /// The mode that a supervisor must follow, and send with its next renewal. Only with `manual` may the VM run beyond
+    /// its lease.
+    #[serde(default, skip_serializing_if = "FailoverMode::is_auto")]
+    pub failover: FailoverMode,
+}
+
+/// Renews the lease of a VM.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmRenewal {
+    /// The fencing token that the holder got with its lease.
+    pub token: u64,
+    /// The mode in the last answer.
+    #[serde(default, skip_serializing_if = "FailoverMode::is_auto")]
+    pub failover: FailoverMode,
+}
+
+/// The failover of a VM.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmFailover {
+    /// What happens if the host cannot renew the lease.
+    pub failover: FailoverMode,
 }
 
 /// Reports that a worker has stopped a VM.
@@ -120,6 +143,9 @@ pub struct Vm {
     pub migration: Option<Migration>,
     /// True if an operator has ordered a stop. No worker gets the VM until an operator starts it.
     pub keep_stopped: bool,
+    /// What happens if its host cannot renew the lease.
+    #[serde(default)]
+    pub failover: FailoverMode,
     /// The cores and the memory, if they are known.
     pub size: Option<Size>,
     /// The size of each disk in MiB, by the disk's id.

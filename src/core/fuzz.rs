@@ -72,6 +72,7 @@ fn replica(cluster: ClusterId, now: Now) -> Replica {
         disk_id: 0,
         max_clock_skew_ms: 500,
         replace_voters_after_ms: 120_000,
+        expiry: Default::default(),
         region: String::new(),
         software: String::new(),
         limits: Limits { parked_batches: 16, parked_bytes: 1 << 16, staged_bytes: 1 << 20, ..Limits::default() },

@@ -13,7 +13,8 @@
 //! | `left_drained` | `lww` | the worker is still drained when it returns |
 //! | `metrics` | `map` of `lww` | each metric merges separately: see [`metrics`] |
 //!
-//! This module does not enforce the declared capacity. Both sides of a partition can assign the same memory.
+//! The first reservation on a worker turns its `capacity` into limits that a quorum decides: see
+//! [`capacity`](crate::capacity). From then on, these limits are its capacity.
 
 pub mod automatic;
 mod drain;
@@ -27,7 +28,9 @@ use folkmoot_base::ParseError;
 pub use folkmoot_base::workers::{
     Assignment, Candidate, LABELS_MAX, RUNNING_MAX, Resources, SILENT, STATES, Selector, Status, Worker, WorkerSpec,
 };
+use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::{AddressError, Edit};
+use folkmoot_core::engine::Replica;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
@@ -35,13 +38,14 @@ pub use self::automatic::AUTOMATIC_MAX;
 pub use self::drain::{Withheld, admit, check_takes_work};
 use super::name::{NameError, check_name};
 use crate::broken_as_write_error;
+use crate::capacity::CapacityError;
 use crate::presence::Presence;
 use crate::write::WriteError;
 
 /// The collection with one document for each worker.
 pub const COLLECTION: &str = "workers";
 /// The maximum number of resource kinds in one capacity.
-pub const RESOURCES_MAX: usize = 16;
+pub const RESOURCES_MAX: usize = crate::capacity::RESOURCES_MAX;
 /// The names of the measurements of a host.
 pub const HOST_METRICS: [&str; 8] = [
     "cpu_count",
@@ -59,6 +63,17 @@ pub fn is_own(field: &str) -> bool {
     HOST_METRICS.contains(&field)
         || ["heartbeat", Presence::WORKER.nodes, automatic::HOSTNAME, metrics::FIELD, "node", "running_tasks"]
             .contains(&field)
+}
+
+/// The node that reports this worker as its host.
+pub fn node_of(replica: &Replica, worker: &str) -> Option<NodeId> {
+    replica.view(&format!("{COLLECTION}/{worker}"))?.fields.get("node")?.as_str()?.parse().ok()
+}
+
+/// The capacity in the document of a worker. It counts until the voters have decided limits for the worker.
+pub fn declared_capacity(replica: &Replica, worker: &str) -> Resources {
+    let view = replica.view(&format!("{COLLECTION}/{worker}"));
+    view.map(|view| worker_of(worker, &view.fields, false).capacity).unwrap_or_default()
 }
 
 fn status_of(name: Option<&str>) -> Status {
@@ -112,6 +127,9 @@ pub enum WorkerError {
     /// A name is not valid.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// The limits of the worker could not be changed.
+    #[error(transparent)]
+    Capacity(#[from] CapacityError),
     /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),

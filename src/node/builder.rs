@@ -9,6 +9,7 @@ use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
 use folkmoot_core::conflict::{Case, CustomResolvers};
 use folkmoot_core::engine::hooks::Hooks;
 use folkmoot_core::engine::keys::{Ed25519, Keys};
+use folkmoot_core::engine::members::expiry::Expiry;
 use folkmoot_core::engine::members::standing::Standing;
 use folkmoot_core::engine::message::MESSAGE_BYTES_MAX;
 use folkmoot_core::engine::{Config, Limits, Loaded, Now, Replica};
@@ -63,6 +64,8 @@ pub struct Builder {
     pub(crate) vote: bool,
     max_clock_skew_ms: u64,
     replace_voters_after: Duration,
+    is_ephemeral: bool,
+    expire_after: Option<Duration>,
     checkpoints: Schedule,
     key_retention: KeyRetention,
     cache: CacheLimits,
@@ -104,6 +107,8 @@ impl Node {
             vote: true,
             max_clock_skew_ms: 500,
             replace_voters_after: Duration::from_secs(120),
+            is_ephemeral: false,
+            expire_after: None,
             checkpoints: Schedule::default(),
             key_retention: KeyRetention::default(),
             cache: CacheLimits::default(),
@@ -277,6 +282,20 @@ impl Builder {
         self
     }
 
+    /// Marks a node that is not expected to return once it is gone, such as an autoscaled host or an agent. It does not
+    /// vote, and its loss raises no alert. When it expires, its worker, its instances and its capacity are removed.
+    pub fn ephemeral(mut self, on: bool) -> Self {
+        self.is_ephemeral = on;
+        self
+    }
+
+    /// This node stops being a member when the voters have not reached it for this long. It becomes one again if it
+    /// returns. The default is 72 hours, or 5 minutes for an ephemeral node.
+    pub fn expire_after(mut self, after: Option<Duration>) -> Self {
+        self.expire_after = after;
+        self
+    }
+
     /// Sets where and how often the node writes checkpoints, and how many it keeps. By default, a node with a store on
     /// a disk writes one into its data directory every 5 minutes.
     pub fn checkpoints(mut self, schedule: Schedule) -> Self {
@@ -437,7 +456,7 @@ impl Builder {
         })?;
         // This also carries out the first outputs of the replica: rows to store, and the first timer.
         inner.with_replica(|replica, _| {
-            replica.set_standing(Standing { abstains: !self.vote, ..Standing::default() })
+            replica.set_standing(Standing { abstains: !self.vote || self.is_ephemeral, ..Standing::default() })
         })?;
         // Dial the members that were loaded from the store.
         inner.write_book(&inner.replica.read());
@@ -511,6 +530,8 @@ impl Builder {
     }
 
     fn config(&self, dir: Option<&DataDir>, found: Option<ClusterId>, rebuilt: bool) -> Config {
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let expiry = if self.is_ephemeral { Expiry::EPHEMERAL } else { Expiry::LASTING };
         Config {
             name: self.name.clone(),
             incarnation: Incarnation(random()),
@@ -519,7 +540,8 @@ impl Builder {
             rebuilt,
             disk_id: dir.map_or(0, |dir| disk_id(dir.path())),
             max_clock_skew_ms: self.max_clock_skew_ms,
-            replace_voters_after_ms: u64::try_from(self.replace_voters_after.as_millis()).unwrap_or(u64::MAX),
+            replace_voters_after_ms: ms(self.replace_voters_after),
+            expiry: Expiry { after_ms: self.expire_after.map_or(expiry.after_ms, ms), ..expiry },
             limits: self.limits,
             hooks: Hooks::default(),
             custom_resolvers: self.custom_resolvers.clone(),
@@ -605,6 +627,7 @@ impl Node {
         );
         supervisor.spawn("presence", Ends::WithNode, crate::fleet::presence::record_silences(node.clone()));
         supervisor.spawn("workers", Ends::WithNode, crate::fleet::silent_workers::remove_silent_workers(node.clone()));
+        supervisor.spawn("departed", Ends::WithNode, crate::fleet::departed::remove_leftovers(node.clone()));
         supervisor.spawn("cleanup", Ends::WithNode, crate::data::expiry::clean_up(node.clone()));
         supervisor.spawn("watches", Ends::WithNode, crate::data::filtered::forget_idle(node.clone()));
         supervisor.spawn("trends", Ends::WithNode, crate::monitoring::trends::sample(monitor.clone()));

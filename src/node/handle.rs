@@ -114,6 +114,12 @@ impl Node {
         self.monitor().members.readiness()
     }
 
+    /// True if this node is ready, or if only its disk keeps it from being ready.
+    pub fn serves_reads(&self) -> bool {
+        let trouble = self.data().inner.storage_trouble().map(|trouble| trouble.to_string());
+        self.readiness().into_iter().all(|reason| Some(reason) == trouble)
+    }
+
     /// All metrics in a fixed order. Metrics with the same name are next to each other.
     pub fn metrics(&self) -> Vec<Metric> {
         self.monitor().metrics()

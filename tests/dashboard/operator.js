@@ -15,6 +15,7 @@ const PAGES = {
   workers: 'node-2',
   tasks: 'builds',
   vms: '2 GiB',
+  'worker?id=node-1': 'Measured, not a limit',
   'vm?id=web': 'No host runs this VM',
   locks: 'deployer',
   services: /passed on node-1, unchanged for /,

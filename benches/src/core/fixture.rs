@@ -85,6 +85,7 @@ pub fn replica(n: u8, state: State) -> Replica {
         disk_id: 0,
         max_clock_skew_ms: 500,
         replace_voters_after_ms: 120_000,
+        expiry: Default::default(),
         region: String::new(),
         software: "bench".to_owned(),
         limits: Limits::default(),

@@ -129,6 +129,8 @@ fn refused_setting(scenario: &Scenario) -> Option<Refusal> {
         ("cluster.skew_ms", ![0, usual.skew_ms].contains(&cluster.skew_ms), "all nodes use the clock of this machine"),
         ("cluster.start_within", cluster.start_within != usual.start_within, new),
         ("cluster.bystander", cluster.bystander, new),
+        ("cluster.expire_after", cluster.expire_after.is_some(), "it cannot judge the expiry of real members"),
+        ("cluster.manual_failover", cluster.manual_failover, "it does not change the failover of real VMs"),
         ("cluster.leased_vms", cluster.leased_vms > 0, new),
         ("cluster.earlier_starts", cluster.earlier_starts > 0, new),
         ("cluster.ageing", cluster.ageing.is_some(), new),

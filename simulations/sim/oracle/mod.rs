@@ -20,6 +20,7 @@
 //! | the decisions of a quorum form one history, and nodes read only decided values | [`decisions`] |
 //! | only one host runs a VM: the one that a quorum chose | [`vms`] |
 //! | only a quorum evicts members | [`evictions`] |
+//! | only members that the quorum has long been without expire | [`expiry`] |
 //! | tasks change state only as allowed, each has one worker at a time, and every task ends | [`tasks`] |
 //! | all nodes report the same partitions, and a planned partition is among them | [`partitions`] |
 //! | placements stay within a worker's limits, and acknowledged placements are not lost | [`capacity`] |
@@ -50,6 +51,7 @@ pub mod counter;
 pub mod decisions;
 pub mod durability;
 pub mod evictions;
+pub mod expiry;
 pub mod fence;
 pub mod indexes;
 pub mod instances;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use folkmoot_client::Holding;
 use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::consensus::lock::LEASE_MS_MAX;
-use folkmoot_fleet::leases::Lost;
+use folkmoot_fleet::leases::{LeaseKeeper, Lost};
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_terminal::children::guard::{self, FENCING_TOKEN, KILL_AGAIN};
 use folkmoot_terminal::children::processes::signal_descendants;
@@ -83,11 +83,11 @@ impl Job<'_> {
     ) -> Result<JobOutcome, Error> {
         let mut keeper = holding.keeper();
         let assignment = Assignment { command: self.command.to_vec(), report: self.report.clone() };
-        let (mut process, mut guard) = self.start_guard(holding, keeper.stop_at()).map_err(cannot_start)?;
+        let (mut process, mut guard) = self.start_guard(holding, deadline(&keeper)).map_err(cannot_start)?;
         guard.send(&assignment).await;
         let renewals = futures::stream::unfold(&mut keeper, |keeper| async move {
             let due = keeper.ends_at() - holding.lease() + holding.lease() / RENEW_PART;
-            let stop_at = keeper.renewed_from(due).await.map(|()| keeper.stop_at());
+            let stop_at = keeper.renewed_from(due).await.map(|()| deadline(keeper));
             Some((stop_at, keeper))
         });
         let (mut renewals, mut orders) = (Box::pin(renewals), pin!(orders.fuse()));
@@ -143,6 +143,11 @@ impl Job<'_> {
         command.envs(self.variables).env(FENCING_TOKEN, holding.token().to_string());
         Ok((command.spawn()?, channel))
     }
+}
+
+/// The boot time at which the guard must stop the command.
+fn deadline(keeper: &LeaseKeeper<&Holding<'_>>) -> Duration {
+    if keeper.is_lasting() { guard::NEVER } else { keeper.stop_at() }
 }
 
 pub fn cannot_start(error: io::Error) -> Error {

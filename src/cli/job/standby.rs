@@ -110,6 +110,9 @@ impl<'a> Standby<'a> {
         let (id, since) = (self.id, self.yields_since.take().unwrap_or_else(boot_time));
         match (&vm.host, &vm.migration) {
             _ if vm.keep_stopped => Some(VmError::KeptStopped(id.to_owned()).to_string()),
+            (Some(host), _) if !vm.failover.is_auto() => {
+                (host != self.worker).then(|| format!("{host} has VM {id}, and its failover is manual"))
+            }
             (Some(host), None) if vm.lease != Some(LeaseState::Expired) => Some(format!("{host} has VM {id}")),
             (Some(host), Some(_)) if vm.lease == Some(LeaseState::Held) => Some(format!("{host} has VM {id}")),
             (_, Some(migration)) if migration.to != self.worker => {

@@ -33,7 +33,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 ///
 /// Gets the lease of the VM, runs the command, and renews the lease. Follows `vm stop` and `vm migrate`. If the lease
 /// cannot be renewed, the command is stopped before another worker can get the VM, even if `folkmoot` itself is killed
-/// or paused. The command gets $FOLKMOOT_VM, $FOLKMOOT_WORKER and $FOLKMOOT_FENCING_TOKEN.
+/// or paused. With manual failover, it keeps running instead: see `vm failover`. The command gets $FOLKMOOT_VM,
+/// $FOLKMOOT_WORKER and $FOLKMOOT_FENCING_TOKEN.
 ///
 /// Without a command, only gets the lease and prints its token. Your own program must then renew it.
 #[derive(Debug, Args)]

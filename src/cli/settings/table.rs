@@ -278,6 +278,19 @@ settings! {
     replace_voters_after: Millis = one("DURATION", parse::patience).default("2m")
         => ToBuilder(|node, time| node.replace_voters_after(duration(time)));
 
+    /// Mark this node as one that does not return, such as an autoscaled host.
+    ///
+    /// It does not vote, and its loss raises no alert. See [autoscaling](autoscaling.md).
+    ephemeral: bool = switch()
+        => ToBuilder(Builder::ephemeral);
+
+    /// End the membership of this node if the voters cannot reach it for this long. The default is 72h, or 5m for an
+    /// ephemeral node.
+    ///
+    /// The minimum is `5s`. If the node returns, it is a member again, and its writes arrive.
+    expire_after: Option<Millis> = optional("DURATION", parse::patience)
+        => ToBuilder(|node, time| node.expire_after(time.map(duration)));
+
     /// Write checkpoints to this directory, or to s3://BUCKET/PREFIX. Choose a place that survives the loss of this
     /// host. The changes between checkpoints are shipped there too.
     ///

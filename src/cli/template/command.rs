@@ -97,11 +97,19 @@ pub async fn template(args: TemplateArgs, output: Output) -> Result<(), Error> {
 }
 
 async fn render_if_ready(client: &Client, args: &TemplateArgs, used: &mut BTreeSet<Source>) -> Result<String, Error> {
-    client.get("/readyz").await?;
+    check_ready(client).await?;
     let text = render::render(client, &args.input, used).await?;
     // A node without data may have replaced the first one meanwhile.
-    client.get("/readyz").await?;
+    check_ready(client).await?;
     Ok(text)
+}
+
+/// A node with a full disk still follows the other members.
+async fn check_ready(client: &Client) -> Result<(), Error> {
+    match client.get("/readyz").await {
+        Err(folkmoot_client::Error::Refused(it)) if it.extensions.get("serves_reads") == Some(&json!(true)) => Ok(()),
+        answer => Ok(answer.map(drop)?),
+    }
 }
 
 async fn apply(args: &TemplateArgs, text: &str, output: Output) -> Result<(), Error> {

@@ -1,7 +1,7 @@
 //! The table of the built-in collections: how the nodes treat each one, and which plain writes it takes. A *plain*
 //! write is one that a client or an embedding program composes itself. The types of the fields are in `builtin.toml`.
 
-use Property::{AdminsOnly, Bulk, Internal, NoClashes, OfCluster, OwnDecisions, OwnFields, PerNode, System};
+use Property::{AdminsOnly, Bulk, Essential, Internal, NoClashes, OfCluster, OwnDecisions, OwnFields, PerNode, System};
 use Writes::{Any, Definitions, Never, NoDeletions, OnlyDeletions};
 
 /// A collection that Folkmoot itself uses.
@@ -52,6 +52,8 @@ pub enum Property {
     OwnFields,
     /// Clients can fill it. A node that has reached its memory budget creates no documents here.
     Bulk,
+    /// A node that is short of disk space still writes it: the fleet needs these writes, or they accompany a deletion.
+    Essential,
 }
 
 /// The table of the built-in collections.
@@ -60,38 +62,46 @@ pub static ALL: [BuiltinCollection; 25] = [
     row("agents", Any, "`folkmoot agent …`", &[Bulk]),
     // A written entry would look new. The rule covers only the names that the cache itself uses.
     row("cache", OnlyDeletions, "`folkmoot cache …`", &[Bulk]),
-    row("capacity", OnlyDeletions, "`folkmoot worker capacity …`", &[NoClashes, OwnDecisions]),
+    row("capacity", OnlyDeletions, "`folkmoot worker capacity …`", &[NoClashes, OwnDecisions, Essential]),
     row("conflicts", Any, "`folkmoot conflicts …`", &[AdminsOnly, OfCluster, NoClashes]),
     row("disputes", Any, "`folkmoot conflicts …`", &[AdminsOnly, NoClashes, Bulk]),
-    row("idempotency", Never, "a request with an idempotency key", &[System, AdminsOnly, Internal, PerNode]),
-    row("instances", OnlyDeletions, "`folkmoot service …`", &[OfCluster, NoClashes]),
+    row("idempotency", Never, "a request with an idempotency key", &[System, AdminsOnly, Internal, PerNode, Essential]),
+    row("instances", OnlyDeletions, "`folkmoot service …`", &[OfCluster, NoClashes, Essential]),
     // A deletion would make old entries of the cache valid again.
     row("invalidations", NoDeletions, "`folkmoot cache …`", &[AdminsOnly, Internal]),
     row("knowledge", Any, "`folkmoot agent knowledge …`", &[Bulk]),
-    row("locks", Any, "`folkmoot lock …`", &[]),
+    row("locks", Any, "`folkmoot lock …`", &[Essential]),
     row("mailboxes", OnlyDeletions, "`folkmoot message …`", &[System, AdminsOnly, Internal, PerNode, Bulk]),
     row(
         "members",
         Never,
         "its own node, or `folkmoot members leave`",
-        &[System, AdminsOnly, OfCluster, PerNode, NoClashes],
+        &[System, AdminsOnly, OfCluster, PerNode, NoClashes, Essential],
     ),
     row("observation_vectors", Any, "the setting `embeddings`", &[AdminsOnly, Internal, NoClashes, Bulk]),
     row("partitions", Any, "`folkmoot partition …`", &[AdminsOnly, OfCluster, PerNode]),
     row("policies", Definitions, "`folkmoot conflicts policy put`", &[System, AdminsOnly]),
     row("queues", Any, "`folkmoot queue set`", &[]),
-    row("repeats", Never, "a numbered write of a client", &[System, AdminsOnly, Internal, PerNode]),
-    row("replicas", Never, "`folkmoot members replica …`", &[AdminsOnly, OfCluster, NoClashes, OwnDecisions]),
+    row("repeats", Never, "a numbered write of a client", &[System, AdminsOnly, Internal, PerNode, Essential]),
+    row(
+        "replicas",
+        Never,
+        "`folkmoot members replica …`",
+        &[AdminsOnly, OfCluster, NoClashes, OwnDecisions, Essential],
+    ),
     row("schemas", Definitions, "`folkmoot schema put`", &[System, AdminsOnly]),
-    row("services", Any, "`folkmoot service …`", &[]),
+    row("services", Any, "`folkmoot service …`", &[Essential]),
     row("tasks", Any, "`folkmoot task …`", &[OwnDecisions, Bulk]),
-    row("tokens", Any, "`folkmoot token …`", &[System, AdminsOnly, OfCluster, OwnFields]),
-    row("vms", Any, "`folkmoot vm …`", &[OwnDecisions, OwnFields, Bulk]),
-    row("workers", Any, "`folkmoot worker …`", &[OwnFields, Bulk]),
+    row("tokens", Any, "`folkmoot token …`", &[System, AdminsOnly, OfCluster, OwnFields, Essential]),
+    row("vms", Any, "`folkmoot vm …`", &[OwnDecisions, OwnFields, Bulk, Essential]),
+    row("workers", Any, "`folkmoot worker …`", &[OwnFields, Bulk, Essential]),
 ];
 
 /// The fields of a VM that say whether and where it runs. Its hosts write them.
 pub const VM_FIELDS_OF_HOST: [&str; 4] = ["power_state", "running_on", "running_under", "supervised_under"];
+
+/// The decided field of a VM that has a value unless its failover is automatic.
+pub const VM_FAILOVER: &str = "failover";
 
 /// Returns `None` for a collection of the user.
 pub fn find(collection: &str) -> Option<&'static BuiltinCollection> {

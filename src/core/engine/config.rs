@@ -1,6 +1,7 @@
 //! The settings of a replica.
 
 use super::hooks::Hooks;
+use super::members::expiry::Expiry;
 use super::{Limits, Mutant};
 use crate::clock::{ClusterId, Incarnation};
 use crate::conflict::CustomResolvers;
@@ -26,6 +27,8 @@ pub struct Config {
     pub max_clock_skew_ms: u64,
     /// The time after which another member replaces an unreachable voter, in ms.
     pub replace_voters_after_ms: u64,
+    /// When this node expires.
+    pub expiry: Expiry,
     /// The region of the host, or empty. Members of one region are near each other, and can fail together.
     pub region: String,
     /// Name and version of the program. They are sent to peers.
@@ -50,6 +53,7 @@ impl Config {
             disk_id: 0,
             max_clock_skew_ms: 0,
             replace_voters_after_ms: 0,
+            expiry: Default::default(),
             region: String::new(),
             software: String::new(),
             limits: Limits::default(),

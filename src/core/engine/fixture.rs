@@ -89,7 +89,7 @@ impl Fixture {
     }
 
     pub fn add_member(&mut self, node: NodeId) {
-        self.membership.set_member(node, Some(Member::default()), None, &self.config);
+        self.membership.set_member(node, Some(Member::default()), None, &self.own.id.node, &self.config);
     }
 
     pub fn put(&mut self, document: &str, fields: Json) {

@@ -224,5 +224,8 @@ mutants! {
     DoubtKept, "doubt-kept", "a node that loses a link does not tell its peers";
     NeverSwept, "never-swept", "a node that loses a link does not probe its other links";
     OldAnswersCount, "old-answers-count", "a node counts as behind because its quiet peers answered long ago";
+    ExpiredByMinority, "expired-by-minority", "a voter without a quorum lets members expire";
+    ManualTakenOver, "manual-taken-over", "a standby takes a VM with manual failover from its host";
+    AutoAtOnce, "auto-at-once", "a VM gets automatic failover before its supervisor knows of it";
     DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";
 }

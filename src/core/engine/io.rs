@@ -193,6 +193,8 @@ pub enum Event {
     Partitioned(Vec<NodeId>),
     /// This node now needs links to different members, or different members suit as its relays.
     Neighbours,
+    /// A start of a member has begun or ceased to be [at work](super::members::MembershipView::is_at_work).
+    AtWork,
     /// This node founded or joined a cluster, and the cluster's id is durable.
     ClusterKnown(ClusterId),
     /// A peer refused this node.

@@ -191,7 +191,9 @@ impl Sessions<'_> {
     /// The token of a client that has seen the ops in `seen`.
     pub fn token_of_clock(&self, seen: &Clock, stable: &Clock) -> SessionToken {
         if seen.above(stable).nth(2 * TOKEN_REPLICAS_MAX).is_none() {
-            return SessionToken::of_read(seen, &self.state.replica_table, stable);
+            let mut token = SessionToken::of_read(seen, &self.state.replica_table, stable);
+            self.add_latest_expiry(&mut token);
+            return token;
         }
         // While a member is away, every start adds an unstable replica. Do not visit those that cannot fit anyway.
         let newest =
@@ -210,6 +212,7 @@ impl Sessions<'_> {
     pub fn shorten_token(&self, token: &mut SessionToken, stable: &Clock) {
         let (replica_table, limit) = (&self.state.replica_table, self.config.limits.token_replicas);
         token.entries.retain(|entry| !entry.dot(replica_table).is_some_and(|dot| stable.covers(dot)));
+        self.add_latest_expiry(token);
         if token.entries.len() <= limit {
             return;
         }
@@ -224,6 +227,13 @@ impl Sessions<'_> {
         token.entries[own..].sort_by_cached_key(|entry| entry.dot(replica_table).and_then(arrival));
         token.dropped = token.dropped_at(limit);
         token.entries.truncate(limit);
+    }
+
+    /// An expired member lacks stable writes too. It must not answer before it has caught up.
+    fn add_latest_expiry(&self, token: &mut SessionToken) {
+        if let Some((_, dot)) = self.membership.members().latest_expiry() {
+            token.add([Entry { key: self.state.replica_table.id(dot.slot()).key(), seq: dot.seq(), is_own: false }]);
+        }
     }
 
     /// The number of replicas in the token of which this node lacks writes.

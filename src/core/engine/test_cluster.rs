@@ -154,6 +154,7 @@ impl TestCluster {
             disk_id: 0,
             max_clock_skew_ms: 500,
             replace_voters_after_ms: 120_000,
+            expiry: Default::default(),
             region: String::new(),
             software: "test".into(),
             limits: self.limits,

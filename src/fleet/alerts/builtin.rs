@@ -27,7 +27,7 @@ pub struct BuiltIn {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltIn; 39] = [
+pub static BUILT_INS: [BuiltIn; 40] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
         .advise("Start the other voters, or repair the network. `folkmoot voters` marks the unreachable ones"),
@@ -57,6 +57,8 @@ pub static BUILT_INS: [BuiltIn; 39] = [
         .advise("Upgrade Folkmoot on that host"),
     state("second_cluster", Critical, Members, "Another cluster looks for a lost member at this address")
         .advise("See \"A host has created a second cluster\" in docs/cluster/operate.md"),
+    state("old_key", Warning, Members, "A node with an old cluster key tries to connect")
+        .advise("Stop that node, or let it join again with the string that `folkmoot invite` prints"),
     event("cloned", Critical, Members, "Two processes write as this node")
         .advise("Stop one of the two processes. Start it again with an empty data directory"),
     state("lag", Warning, Replication, "A member has lacked writes for too many seconds")

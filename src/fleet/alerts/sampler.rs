@@ -149,7 +149,8 @@ fn connected(replica: &Replica) -> impl Iterator<Item = (&NodeId, &Peer)> {
 }
 
 fn partition(replica: &Replica) -> Option<Condition> {
-    let mut hosts: Vec<String> = replica.membership().unreachable().iter().map(|node| name_of(replica, node)).collect();
+    let lost = replica.membership().unreachable().iter().filter(|node| !replica.members().is_ephemeral(node));
+    let mut hosts: Vec<String> = lost.map(|node| name_of(replica, node)).collect();
     let count = Some(hosts.len()).filter(|count| *count > 0)?;
     hosts.sort();
     hosts.truncate(NAMES_MAX);
@@ -228,7 +229,7 @@ fn measure_clocks(replica: &Replica, sample: &mut Sample, now: Now) {
             sample.conditions.push(of_incident(&incident, host));
         }
     }
-    if let Some(behind_ms) = replica.hybrid_clock().behind_ms(now.wall_ms) {
+    if let Some(behind_ms) = replica.clock_behind_ms(now) {
         let incident = Incident::ClockBehind { host: replica.config().name.clone(), behind_ms };
         sample.conditions.push(of_incident(&incident, String::new()));
     }

@@ -6,16 +6,18 @@ use std::time::Duration;
 pub use folkmoot_base::capacity::{Reclaimed, Released};
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::decided::published;
-use folkmoot_core::document::{Address, AddressError, Edit};
+use folkmoot_core::document::{Address, AddressError, Edit, Write};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
 
 use super::accounts::WorkerAccount;
 use super::{
-    Account, Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, Placed, check_amounts, check_thing,
+    Account, Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, Placed, RESOURCES_MAX, check_amounts,
+    check_thing,
 };
+use crate::deciding::DecideError;
 use crate::host::{Host, locked};
-use crate::workers::admit;
+use crate::workers::{admit, declared_capacity};
 use crate::write::WriteError;
 
 /// The maximum number of attempts to increase a right for one placement. Other placements may use up the increase.
@@ -58,11 +60,38 @@ impl<H: Host> Capacities<H> {
         Ok(escrow)
     }
 
+    /// Like [`Capacities::read`]. If the worker has only declared a capacity so far, a quorum first makes that its limits.
+    pub async fn read_enforced(&self, worker: &str) -> Result<Capacity, CapacityError> {
+        let (read, address) = (self.read(worker), address(worker)?);
+        let declared = self.host.look(|replica| declared_capacity(replica, worker));
+        // Version 0.2 allowed more kinds of resources here. Those of VMs come first.
+        let (of_vms, others): (Vec<_>, Vec<_>) =
+            declared.0.into_iter().partition(|(resource, _)| ["cpus", "memory_mb"].contains(&resource.as_str()));
+        let limits: Amounts = of_vms.into_iter().chain(others).take(RESOURCES_MAX).collect();
+        let has_limits = |escrow: &Escrow| escrow.limits.iter().next().is_some();
+        if limits.iter().next().is_none() || read.as_ref().is_ok_and(|read| has_limits(&read.escrow)) {
+            return read;
+        }
+        self.host.look(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?;
+        if read.is_err() {
+            self.host.write_by(|_| vec![(address, Write::Upsert(Vec::new()))])?;
+        }
+        // The voters may know limits that this node lacks. Without a document, they are those of a deleted capacity.
+        let is_new = read.is_err() && self.host.look(|replica| replica.membership().is_up_to_date(self.host.now()));
+        let next = |_, escrow: &Escrow| match has_limits(escrow) && !(is_new && escrow.allotted().is_nothing()) {
+            true => Ok(escrow.clone()),
+            false => escrow.set_limits(&limits),
+        };
+        self.decide(worker, next).await?;
+        self.read(worker)
+    }
+
     /// Places a thing on a worker, or changes its size. If this node's right is too small, the node asks a quorum for
     /// more. The function returns after the placement is on this node's disk.
     pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, CapacityError> {
         address(worker)?;
         check_thing(thing)?;
+        self.read_enforced(worker).await?;
         // A drained worker keeps its things. So a client can repeat a request, or change a size.
         if let Err(withheld) = admit(&self.host, worker).await
             && self.read(worker)?.placements().0.iter().all(|placed| placed.thing != thing)
@@ -227,8 +256,9 @@ impl<H: Host> Capacities<H> {
         self.host.look(Replica::id)
     }
 
-    /// Does the periodic work for a worker. It takes back the rights of this host's earlier processes. It drops things
-    /// that other replicas released. It gives back rights that were unused for a minute.
+    /// Does the periodic work for a worker. It takes back the rights of this host's earlier processes, and those of
+    /// ephemeral members that are gone. It drops things that other replicas released. It gives back rights that were
+    /// unused for a minute.
     pub async fn maintain(&self, read: &Capacity) -> Result<(), CapacityError> {
         self.drop_released(read)?;
         // This node must first catch up with the other members. Otherwise `reclaim` would invalidate all placements
@@ -243,7 +273,9 @@ impl<H: Host> Capacities<H> {
         }
         let replicas = || read.escrow.rights.keys().filter_map(|replica| replica.parse::<ReplicaId>().ok());
         let earlier = self.host.look(|replica| {
-            replicas().filter(|earlier| replica.membership().is_predecessor(earlier)).collect::<Vec<ReplicaId>>()
+            let (members, membership) = (replica.members(), replica.membership());
+            let has_ended = |node| members.is_ephemeral(&node) && !members.is_present(&node) && membership.leads();
+            Vec::from_iter(replicas().filter(|it| membership.is_predecessor(it) || has_ended(it.node)))
         });
         for gone in earlier {
             self.reclaim(&read.worker, gone).await?;

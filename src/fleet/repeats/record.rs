@@ -112,7 +112,10 @@ impl NumberedWrite {
             return if planted(Mutant::RepeatedAnywhere) { Ok(Admission::New) } else { Err(Refusal::OtherNode) };
         }
         let is_issuer = self.ticket.replica == replica.id().key() || planted(Mutant::RestartUnheeded);
-        if is_issuer || has_earlier_writes(replica, uptime_ms, now) {
+        // Nobody waits for a member that has expired since, but it may have the write.
+        let has_expiry =
+            replica.members().latest_expiry().is_some_and(|(at, _)| at.ms() >= self.ticket.client.issued_ms);
+        if is_issuer || !has_expiry && has_earlier_writes(replica, uptime_ms, now) {
             return Ok(Admission::New);
         }
         Err(if uptime_ms < MEMBERS_WAIT_MS { Refusal::CatchingUp } else { Refusal::Restarted })

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 pub use folkmoot_base::instances::{Instance, InstanceCheck, InstanceHealth, InstanceSpec};
-use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_core::document::{Address, Document, Edit, Write};
 use folkmoot_core::engine::Replica;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
@@ -88,7 +88,8 @@ pub fn new(service: &str, node: &str, id: &str, spec: InstanceSpec) -> Result<In
 
 /// Reads the document with this name. Returns `None` if it is missing, or is no valid instance.
 pub fn read(replica: &Replica, document: &str) -> Option<Instance> {
-    let mut fields = replica.view(document)?.fields;
+    let stored = replica.state().document(document).filter(|stored| !is_orphaned(replica, stored))?;
+    let mut fields = replica.documents().show(document, stored)?.fields;
     let (service, node) = (fields.get("service")?.as_str()?, fields.get("node")?.as_str()?);
     let id = document.strip_prefix(&format!("{INSTANCES}/{service}/{node}/"))?;
     fields.insert("id".to_owned(), id.into());
@@ -97,6 +98,13 @@ pub fn read(replica: &Replica, document: &str) -> Option<Instance> {
     instance.checks.resize(instance.spec.checks.len(), InstanceHealth::initial(false));
     instance.status = InstanceHealth::worst(&instance.checks);
     Some(instance)
+}
+
+/// True if the member that has registered the instance is gone, and a new host with its name must not get it.
+pub fn is_orphaned(replica: &Replica, document: &Document) -> bool {
+    let entries = document.cells_of("spec").flat_map(|cell| cell.valued());
+    let mut owners = entries.map(|entry| replica.state().replica_table.id(entry.dot.slot()).node).peekable();
+    owners.peek().is_some() && owners.all(|node| node != replica.id().node && replica.members().has_no_heir(&node))
 }
 
 /// The address of its document.

@@ -94,6 +94,11 @@ impl OwnInstances {
         find(&self.by_id, id)
     }
 
+    /// All instances, with their published status.
+    pub fn all(&self) -> impl Iterator<Item = Instance> {
+        self.by_id.values().map(|own| own.current())
+    }
+
     /// The instance whose check has this id.
     pub fn with_check(&self, check_id: &str) -> Option<Arc<OwnInstance>> {
         find(&self.by_check, check_id)

@@ -4,6 +4,8 @@
 //! |---|---|---|
 //! | `host`, `migration` | decided by a quorum, under the lock of the VM's document | one owner, one token |
 //! | `keep_stopped` | decided by a quorum | while it is set, no worker gets the VM |
+//! | `failover` | decided by a quorum | while it is set, no worker takes the VM from its host: see `failover` |
+//! | `standby_call` | `lww` | asks the target of a migration whether it has a standby |
 //! | `power_state` | `contested`, `running` over `paused` over `stopped` | another node's write does not stop a running VM |
 //! | `size` | `contested`, resolved by `max` | concurrent resizes keep the most cores and the most memory |
 //! | `disks` | `map` of `max`, MiB by id | a disk only grows |
@@ -14,13 +16,15 @@
 //! | `supervised_under` | `map` of `max`, by host | the same token, if a supervisor runs the VM or ran it last |
 //! | `restarts` | `pncounter` | increments on both sides of a partition add up |
 
+mod failover;
 pub mod running;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
-pub use folkmoot_base::vms::{Migration, Size, VmSpec};
+pub use failover::VmRenewer;
+pub use folkmoot_base::vms::{FailoverMode, Migration, Size, VmSpec};
 use folkmoot_core::document::{AddressError, Edit};
 use folkmoot_core::engine::consensus::{Decision, LeaseState, Take};
 pub use running::{VmCaller, VmRun, VmStop, Vms};
@@ -101,6 +105,8 @@ pub struct Vm {
     pub migration: Option<Migration>,
     /// True if an operator has ordered a stop. No worker gets the VM until an operator starts it.
     pub keep_stopped: bool,
+    /// What happens if its host cannot renew the lease.
+    pub failover: FailoverMode,
     /// The cores and the memory, if they are known.
     pub size: Option<Size>,
     /// The size of each disk in MiB, by its name.
@@ -187,6 +193,28 @@ pub enum VmError {
         /// Its fencing token.
         token: u64,
     },
+    /// The VM has manual failover, and a worker may still run it.
+    #[error(
+        "VM `{id}` has manual failover, and may still run on `{worker}`. If it has ended there, run `folkmoot vm stop \
+         {id} --worker {worker} --token {token}`"
+    )]
+    Manual {
+        /// The name of the VM.
+        id: String,
+        /// The name of that worker.
+        worker: String,
+        /// Its fencing token.
+        token: u64,
+    },
+    /// A member would ignore manual failover.
+    #[error("manual failover needs this version on all members: upgrade those that `folkmoot status` names")]
+    OldMembers,
+    /// No standby waits for the VM on this worker.
+    #[error(
+        "no standby for this VM answers on `{0}`: check the name with `folkmoot worker ls`, and start one there with \
+         `folkmoot vm run --standby`"
+    )]
+    NoStandby(String),
     /// The caller does not run the VM. Nothing was changed.
     #[error("`{worker}` does not run VM `{id}` under the token {token}; nothing was changed")]
     NotRunBy {
@@ -257,6 +285,7 @@ impl Vm {
             host: text("host").map(str::to_owned),
             migration: fields.get("migration").and_then(|json| Migration::deserialize(json).ok()),
             keep_stopped: fields.get("keep_stopped").and_then(Json::as_bool).unwrap_or_default(),
+            failover: failover::mode_in(fields),
             size: fields.get("size").and_then(|json| Size::deserialize(json).ok()),
             disks: map("disks").into_iter().filter_map(|(disk, mb)| Some((disk, mb.as_u64()?))).collect(),
             network: map("network").into_iter().collect(),
@@ -283,6 +312,11 @@ impl Vm {
             Some(_) => self.lease == Some(LeaseState::Expired),
             None => !self.running_on.is_empty(),
         }
+    }
+
+    /// True if no other worker can take the VM now.
+    pub fn is_held(&self) -> bool {
+        self.host.is_some() && (self.lease != Some(LeaseState::Expired) || !self.failover.is_auto())
     }
 
     /// True if no worker has the VM, although it was supervised or migrating, and nobody has ordered a stop.
@@ -347,14 +381,30 @@ impl Vm {
     /// Assigns the VM to a worker for the duration of a lease, unless it must stay stopped. Clears any migration.
     pub fn run(take: Take) -> Decision {
         let set = vec![("host".to_owned(), Some(take.holder.as_str().into())), ("migration".to_owned(), None)];
-        Decision { take: Some(take), tests: vec![("keep_stopped".to_owned(), None)], set, ..Decision::default() }
+        let tests = vec![("keep_stopped".to_owned(), None), failover::field(FailoverMode::Auto)];
+        Decision { take: Some(take), tests, set, ..Decision::default() }
+    }
+
+    /// Like [`Vm::run`], with the mode of this VM. Without automatic failover, only its own host can follow a lease that
+    /// has ended, for example after a reboot.
+    pub fn claim(&self, take: Take) -> Decision {
+        let own = self.host.clone().filter(|host| *host == take.holder).map(Json::from);
+        let mut decision = Self::run(take);
+        if !self.failover.is_auto() {
+            decision.tests.splice(1.., [failover::field(self.failover), ("host".to_owned(), own)]);
+        }
+        if let FailoverMode::BecomingAuto(_) = self.failover {
+            decision.set.push(failover::field(FailoverMode::Auto));
+        }
+        decision
     }
 
     /// Takes the VM from a host whose lease ended. The VM has the state `expired` until another host runs it, or until
     /// the last host reports a stop.
     pub fn lapse(&self, take: Take) -> Option<Decision> {
-        let host = self.host.as_deref()?;
-        let (tests, set) = (vec![("host".to_owned(), Some(host.into()))], vec![("host".to_owned(), None)]);
+        let host = self.host.as_deref().filter(|_| self.failover.is_auto())?;
+        let tests = vec![("host".to_owned(), Some(host.into())), failover::field(FailoverMode::Auto)];
+        let set = vec![("host".to_owned(), None)];
         Some(Decision { take: Some(take), tests, set, release: true, ..Decision::default() })
     }
 
@@ -393,7 +443,7 @@ pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
     if is_run(&fields) {
         fields.insert("power_state".to_owned(), Power::Stopped.name().into());
     }
-    for field in ["host", "migration", "running_on", "running_under", "supervised_under"] {
+    for field in ["host", "migration", "standby_call", "running_on", "running_under", "supervised_under"] {
         fields.remove(field);
     }
     fields

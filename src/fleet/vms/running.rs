@@ -7,13 +7,14 @@
 use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError, Edit};
+use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::consensus::{Decision, Lock, QuorumError, Take};
 use folkmoot_core::engine::hooks::Mutant;
 use serde_json::{Map, Value as Json};
 
 use super::{COLLECTION, Migration, Vm, VmError, check_worker, migration_decision, started, stopped};
 use crate::capacity::{Amounts, Capacities, Capacity, CapacityError, Placed};
-use crate::deciding::{DecideError, decide, read_decided};
+use crate::deciding::{DecideError, Decided, decide, read_decided};
 use crate::host::{Host, fields};
 use crate::leases::{Grant, lease_of, read_lock, renew};
 use crate::workers::admit;
@@ -24,7 +25,11 @@ const LOOK: Duration = Duration::from_millis(100);
 /// The maximum time that a request waits for a VM.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// An order is repeated if the VM changes its host at the same moment. That rarely happens twice in a row.
-const ORDER_ATTEMPTS_MAX: usize = 4;
+pub(super) const ORDER_ATTEMPTS_MAX: usize = 4;
+/// The field with the worker whose standby must answer, until it has.
+const STANDBY_CALL: &str = "standby_call";
+/// A standby reads its VM twice a second. After a run of its own, it pauses for a second.
+const STANDBY_WAIT: Duration = Duration::from_secs(5);
 
 /// Says who starts a VM, or reports its stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,11 +106,11 @@ impl<H: Host> Vms<H> {
         let deadline = self.host.clock() + wait.min(WAIT_MAX);
         loop {
             // The attempt finishes even if the caller stops waiting. An aborted attempt could leak a reservation.
-            let (vms, id, worker) = (self.clone(), id.to_owned(), worker.to_owned());
-            let attempt = self.host.to_end(async move { vms.attempt(caller, &id, &worker, lease).await }).await;
+            let (vms, vm, taker) = (self.clone(), id.to_owned(), worker.to_owned());
+            let attempt = self.host.to_end(async move { vms.attempt(caller, &vm, &taker, lease).await }).await;
             match attempt {
-                Err(VmError::Runs { ref id, .. }) if self.host.clock() < deadline => {
-                    self.await_free(&address(id)?, deadline).await;
+                Err(VmError::Runs { .. } | VmError::Manual { .. }) if self.host.clock() < deadline => {
+                    self.await_free(&address(id)?, worker, deadline).await;
                 }
                 ended => return ended,
             }
@@ -113,14 +118,16 @@ impl<H: Host> Vms<H> {
     }
 
     /// Waits until the VM appears to be free, or until the deadline.
-    async fn await_free(&self, address: &Address, deadline: H::Time) {
+    async fn await_free(&self, address: &Address, worker: &str, deadline: H::Time) {
         let name = address.as_str();
         loop {
             self.host.sleep_until((self.host.clock() + LOOK).min(deadline)).await;
+            self.answer_call(address.id(), worker);
             let is_held = read_lock(&self.host, name).await.is_ok_and(|lock| lock.held.is_some());
             let now_us = self.host.now().mono_us;
             let ran_out = self.host.look(|replica| replica.ballots().watch().expired(name, now_us).is_some());
-            if !is_held || ran_out || self.host.clock() >= deadline {
+            let may_follow = |vm: Vm| vm.failover.is_auto() || vm.host.as_deref() == Some(worker);
+            if !is_held || ran_out && self.get(address.id()).is_ok_and(may_follow) || self.host.clock() >= deadline {
                 return;
             }
         }
@@ -152,7 +159,7 @@ impl<H: Host> Vms<H> {
     /// Reserves capacity for the VM on the worker. Returns the reservation only if it is new.
     async fn find_room(&self, vm: &Vm, worker: &str) -> Result<Option<Placed>, VmError> {
         let capacity = Capacities::on(self.host.clone());
-        let read = match capacity.read(worker) {
+        let read = match capacity.read_enforced(worker).await {
             Err(CapacityError::NoWorker(_)) => return Ok(None),
             read => read?,
         };
@@ -224,14 +231,7 @@ impl<H: Host> Vms<H> {
         if self.host.planted(Mutant::StateBeforeLock) {
             self.write(&address, started(&self.get(id)?, worker, 0)).await?;
         }
-        let take = Take { holder: worker.to_owned(), lease, request: self.host.draw() };
-        let decided = match decide(&self.host, self.host.draw(), &address, &Vm::run(take)).await {
-            Err(DecideError::Held { holder, token, .. }) => {
-                return Err(VmError::Runs { id: id.to_owned(), worker: holder, token });
-            }
-            Err(DecideError::Differs { .. }) => return Err(VmError::KeptStopped(id.to_owned())),
-            decided => decided?,
-        };
+        let decided = self.claim(&address, worker, lease).await?;
         let grant = decided.grant.ok_or(DecideError::Quorum(QuorumError::Unknown))?;
         let mut edits = started(&self.get(id)?, worker, grant.token);
         if caller == VmCaller::Supervisor {
@@ -246,6 +246,30 @@ impl<H: Host> Vms<H> {
         }
         written?;
         Ok(VmRun { id: id.to_owned(), worker: worker.to_owned(), lease, grant })
+    }
+
+    async fn claim(&self, address: &Address, worker: &str, lease: Duration) -> Result<Decided<H::Time>, VmError> {
+        let (id, mut vm) = (address.id().to_owned(), self.get(address.id())?);
+        for _ in 0..ORDER_ATTEMPTS_MAX {
+            let mut claim = vm.claim(Take { holder: worker.to_owned(), lease, request: self.host.draw() });
+            claim.tests.truncate(if self.host.planted(Mutant::ManualTakenOver) { 1 } else { usize::MAX });
+            match decide(&self.host, self.host.draw(), address, &claim).await {
+                Err(DecideError::Held { holder, token, .. }) => {
+                    return Err(VmError::Runs { id, worker: holder, token });
+                }
+                Err(DecideError::Differs { field, .. }) if field == "keep_stopped" => {
+                    return Err(VmError::KeptStopped(id));
+                }
+                Err(DecideError::Differs { .. }) => {}
+                decided => return Ok(decided?),
+            }
+            vm = Vm::of(&id, &read_decided(&self.host, address).await?.fields, Vec::new());
+            if let Some(host) = vm.host.clone().filter(|host| host != worker && !vm.failover.is_auto()) {
+                let token = read_lock(&self.host, address.as_str()).await?.token;
+                return Err(VmError::Manual { id, worker: host, token });
+            }
+        }
+        Err(DecideError::Quorum(QuorumError::Unknown).into())
     }
 
     /// Extends the lease of the worker that runs the VM under this fencing token.
@@ -331,6 +355,33 @@ impl<H: Host> Vms<H> {
         let migration = self.get(id)?.migrate(to)?;
         decide(&self.host, self.host.draw(), &address(id)?, &migration_decision(&migration, token)).await?;
         Ok(migration)
+    }
+
+    /// Fails unless a standby on this worker waits for the VM. Call this before the migration of a supervised VM,
+    /// because its supervisor stops it at once.
+    pub async fn call_standby(&self, id: &str, worker: &str) -> Result<(), VmError> {
+        let (address, deadline) = (address(id)?, self.host.clock() + STANDBY_WAIT);
+        let call = |replica: &Replica| replica.view(address.as_str())?.fields.remove(STANDBY_CALL);
+        self.host.edit(&address, vec![Edit::Set { field: STANDBY_CALL.into(), value: worker.into() }])?;
+        while self.host.look(call).is_some() {
+            if self.host.clock() >= deadline {
+                self.host.edit(&address, vec![Edit::Unset { field: STANDBY_CALL.into() }])?;
+                return Err(VmError::NoStandby(worker.to_owned()));
+            }
+            self.host.sleep(LOOK).await;
+        }
+        Ok(())
+    }
+
+    /// Shows that a standby on this worker waits for the VM, if [`Vms::call_standby`] asks for that.
+    pub fn answer_call(&self, id: &str, worker: &str) {
+        let Ok(address) = address(id) else { return };
+        let is_called = |(fields, _): (Map<String, Json>, _)| fields.get(STANDBY_CALL).is_some_and(|it| it == worker);
+        if fields(&self.host, &address).is_some_and(is_called)
+            && let Err(error) = self.host.edit(&address, vec![Edit::Unset { field: STANDBY_CALL.into() }])
+        {
+            tracing::warn!(id, worker, %error, "cannot tell that a standby waits for the VM");
+        }
     }
 
     /// Takes the VM from its host if this node has seen that the lease expired. If no host runs the VM, returns false

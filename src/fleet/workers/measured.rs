@@ -51,7 +51,12 @@ pub fn report(
         Some(value) => Edit::Set { field: field.to_owned(), value },
         None => Edit::Unset { field: field.to_owned() },
     });
-    let worker = known.as_ref().map(|fields| worker_of(address.id(), fields, true));
+    let mut worker = known.as_ref().map(|fields| worker_of(address.id(), fields, true));
+    let earlier_node = worker.as_ref().and_then(|worker| worker.node.as_ref()?.parse().ok());
+    // The drain of an earlier host with this name is not meant for this one.
+    worker.take_if(|_| {
+        earlier_node.is_some_and(|node| node != replica.id().node && replica.members().has_no_heir(&node))
+    });
     edits.chain(if is_first { arrive(worker.as_ref()) } else { None }).collect()
 }
 

@@ -254,6 +254,9 @@ impl Grant {
     }
 }
 
+/// A wrong time zone is no reason to refuse a token.
+const CREATED_AHEAD_MS_MAX: u64 = 86_400_000;
+
 /// Returns `None` if the document is not a valid token. Such a document gives no access.
 fn parse(id: &str, shown: Shown, now_ms: u64) -> Option<(AccessToken, blake3::Hash)> {
     let mut fields = shown.view.fields;
@@ -261,6 +264,8 @@ fn parse(id: &str, shown: Shown, now_ms: u64) -> Option<(AccessToken, blake3::Ha
     let state = match grant.expires_ms {
         _ if fields.get(REVOKED) != Some(&json!(false)) => TokenState::Revoked,
         Some(expires_ms) if expires_ms <= now_ms => TokenState::Expired,
+        // This host may have started with its clock in 1970. It cannot tell whether the token has expired.
+        Some(_) if grant.created_ms > now_ms.saturating_add(CREATED_AHEAD_MS_MAX) => TokenState::Expired,
         _ => TokenState::Active,
     };
     let hash = grant.hash.parse().ok()?;

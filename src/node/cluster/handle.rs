@@ -63,7 +63,7 @@ impl Members {
             Err(broken) => return vec![broken.to_string()],
         };
         let mut reasons = Vec::new();
-        if self.keys().is_locked_out(&replica) {
+        if self.node.inner.is_locked_out() {
             reasons.push(crate::KeysError::LockedOut.to_string());
         } else if replica.membership().is_written_off() {
             reasons.push("this node is not a member: it was evicted, or it has left".to_owned());

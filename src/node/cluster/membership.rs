@@ -8,7 +8,8 @@ use folkmoot_core::clock::{ClusterId, NodeId};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::consensus::Voter;
 use folkmoot_core::engine::members::detector::Liveness;
-use folkmoot_core::engine::members::eviction::{NotAgreed, departure};
+use folkmoot_core::engine::members::eviction::NotAgreed;
+use folkmoot_core::engine::members::member::Departure;
 use folkmoot_core::engine::message::Refusal;
 use folkmoot_fleet::Host;
 
@@ -59,7 +60,7 @@ pub(crate) async fn correct_announcement(members: Members) {
     }
 }
 
-/// If this node was evicted but still runs, it announces itself and becomes a member again.
+/// If this node was evicted or has expired, but still runs, it announces itself and becomes a member again.
 pub(crate) async fn come_back(members: Members) {
     let node = &members.node;
     let mut changes = node.inner.members_changed.subscribe();
@@ -75,7 +76,7 @@ pub(crate) async fn come_back(members: Members) {
             continue;
         }
         if members.replaced_by().is_none() {
-            tracing::warn!("this node was evicted while it could not be reached; it joins again");
+            tracing::warn!("this node was evicted or expired while it could not be reached; it joins again");
         }
         members.announce_again();
     }
@@ -272,7 +273,8 @@ impl Members {
                     NotAgreed::Quorum(error) => DecideError::Quorum(error),
                     NotAgreed::Held { holder, token } => DecideError::Held { address: address.clone(), holder, token },
                 })?;
-                node.write_as_owner(vec![DocumentWrite::edit(address, vec![departure()])], Durability::Local).await?;
+                let departure = DocumentWrite::edit(address, Departure::Lost.edits());
+                node.write_as_owner(vec![departure], Durability::Local).await?;
                 Ok(())
             })
             .await

@@ -51,7 +51,9 @@ pub(crate) async fn replace_namesakes(members: Members, data_dir: Option<PathBuf
             if *looks == LOOKS && seen_alive.contains(&old) {
                 tracing::warn!(%old, "the other member with this name is unreachable; this node does not replace it");
             }
-            if *looks < LOOKS || seen_alive.contains(&old) {
+            // Nobody waits for an ephemeral member, and this node must not pass for it.
+            let is_early = *looks < LOOKS && !node.inner.replica.read().members().is_ephemeral(&old);
+            if is_early || seen_alive.contains(&old) {
                 continue;
             }
             match members.evict(old, &node.inner.name).await {

@@ -1,6 +1,6 @@
 //! Detects a second cluster: a host lost its data directory, had nothing to join, and so created a cluster.
 //!
-//! Such a host cannot know its past, but the other members do. They send a [`Claim`] to the addresses of each member
+//! Such a host cannot know its past, but the other members do. They send a [`Claim`] to the addresses of the members
 //! that they cannot reach. Anybody can forge a claim. So a claim stops only a node that has just created its cluster
 //! and has the name of that member. At an older cluster of one node, it only raises an alert.
 
@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::alerts::Condition;
 use futures::future::join_all;
@@ -24,8 +25,8 @@ use crate::store::durable;
 
 /// The interval between two claims for one address. It is also the time limit for sending a claim.
 const CLAIM_EVERY: Duration = Duration::from_millis(500);
-/// The maximum number of claims in one interval. Each needs a file descriptor.
-const CLAIMS_MAX: usize = 32;
+/// The maximum number of claims for one member in one interval. Each needs a file descriptor.
+const ADDRESSES_MAX: usize = 16;
 /// A new cluster that other hosts can reach decides nothing for this long. Each member sends two claims in this time.
 const UNDECIDED: Duration = CLAIM_EVERY.saturating_mul(2);
 /// A claim stops a node only if its cluster is younger than this. After a boot, the network may need this long to
@@ -106,28 +107,32 @@ impl Members {
 
 async fn send_claims(node: DataNode) {
     let mut due = tokio::time::interval(CLAIM_EVERY);
-    while node.inner.until_members(|replica| !claims(replica).is_empty()).await && node.tick(&mut due).await {
-        let mut claims = claims(&node.inner.replica.read());
-        claims.shuffle(&mut rand::rng());
-        claims.truncate(CLAIMS_MAX);
+    let has_lost = |replica: &Replica| lost_members(replica).next().is_some();
+    while node.inner.until_members(has_lost).await && node.tick(&mut due).await {
+        let claims = claims(&node.inner.replica.read());
         // Most claims fail, because the host is down.
         let _ = tokio::time::timeout(CLAIM_EVERY, join_all(claims.into_iter().map(|(claim, to)| claim.send(to)))).await;
     }
 }
 
+/// In a large cluster, the claims of a member's neighbours are enough.
+fn lost_members(replica: &Replica) -> impl Iterator<Item = &NodeId> {
+    let is_sought = |id: &&NodeId| replica.membership().wants_link(id) && !replica.members().is_ephemeral(id);
+    replica.membership().unreachable().iter().filter(is_sought)
+}
+
+/// The claims for the member that was lost last, and for one other. After a power cut, every node misses all its
+/// neighbours. Claims for all of them would keep them from accepting their links.
 fn claims(replica: &Replica) -> Vec<(Claim, SocketAddr)> {
     let Some(cluster) = replica.cluster() else { return Vec::new() };
+    let mut lost = Vec::from_iter(lost_members(replica));
+    lost.shuffle(&mut rand::rng());
+    let latest = (0..lost.len()).max_by_key(|at| replica.peers().get(lost[*at]).map(|peer| peer.heard_ms));
+    let latest = latest.map(|at| lost.swap_remove(at));
     let mut claims = Vec::new();
-    // In a large cluster, the claims of a member's neighbours are enough.
-    for member in replica
-        .membership()
-        .unreachable()
-        .iter()
-        .filter(|id| replica.membership().wants_link(id))
-        .filter_map(|id| replica.members().get(id))
-    {
+    for member in latest.into_iter().chain(lost.pop()).filter_map(|id| replica.members().get(id)) {
         let claim = Claim::new(cluster, &member.name);
-        claims.extend(Claim::sockets(&member.addresses).into_iter().map(|to| (claim, to)));
+        claims.extend(Claim::sockets(&member.addresses).into_iter().take(ADDRESSES_MAX).map(|to| (claim, to)));
     }
     claims
 }

@@ -66,7 +66,7 @@ pub(crate) fn sweep_step(
         let replica = node.inner.replica.read();
         replica.membership().synced(node.now()).map(|then| select(&replica, then)).unwrap_or_default()
     };
-    if step.selected.is_empty() || node.check_writable().is_err() {
+    if step.selected.is_empty() || node.check_reserve().is_err() {
         return step.next;
     }
     let next = node.inner.with_replica(|replica, now| {

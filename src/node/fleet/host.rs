@@ -29,6 +29,10 @@ pub(crate) async fn report(node: DataNode) {
     let (mut disk, mut round, mut is_starting) = (Vec::new(), 0_usize, true);
     let mut due = tokio::time::interval(EVERY);
     while node.tick(&mut due).await {
+        // The first report must know what the cluster has about a worker of this name.
+        if !node.inner.wait_until(EVERY, || node.look(|replica| replica.membership().has_data())).await {
+            continue;
+        }
         if round.is_multiple_of(DISKS_EVERY) {
             disk = run_blocking(read_disk).await;
         }

@@ -3,6 +3,7 @@
 pub(crate) mod agents;
 pub(crate) mod cache;
 pub(crate) mod capacity;
+pub(crate) mod departed;
 pub(crate) mod finished_tasks;
 pub(crate) mod host;
 pub(crate) mod instances;

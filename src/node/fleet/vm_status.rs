@@ -86,7 +86,7 @@ impl<'a> Hosts<'a> {
 fn status_of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>) -> Vm {
     let (split, is_expired) = (vm.is_split(), vm.is_expired());
     let vms::Vm { id, power, host, migration, size, disks, network, snapshots, hidden_snapshots, .. } = vm;
-    let vms::Vm { restarts, running_on, running_under, supervised_on, keep_stopped, lease, stale, .. } = vm;
+    let vms::Vm { restarts, running_on, running_under, supervised_on, keep_stopped, failover, lease, stale, .. } = vm;
     let power = match power {
         _ if is_expired => VmState::Expired,
         Power::Running => VmState::Running,
@@ -108,6 +108,7 @@ fn status_of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>) -> Vm {
         host,
         migration,
         keep_stopped,
+        failover,
         size,
         disks,
         network,

@@ -6,13 +6,14 @@ use folkmoot_core::document::Edit;
 use folkmoot_fleet::deciding::read_decided;
 pub use folkmoot_fleet::vms::VmStop;
 use folkmoot_fleet::vms::running::address;
-use folkmoot_fleet::vms::{COLLECTION, Migration, Vm, VmCaller, VmError, VmSpec};
+use folkmoot_fleet::vms::{COLLECTION, FailoverMode, Migration, Vm, VmCaller, VmError, VmSpec};
 use folkmoot_fleet::{Host, vms};
 
 use crate::cluster::ballots::Quorum;
 use crate::cluster::lock::{Grant, LockGuard, keep};
 use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Receipt};
+use crate::fleet::workers::Workers;
 
 /// The maximum number of VMs that a voter takes away from their hosts in one round.
 const TIDIED_MAX: usize = 64;
@@ -31,23 +32,34 @@ impl Vms {
         Self(vms::Vms::on(node.clone()))
     }
 
-    /// Creates a VM that no host runs yet. This needs no quorum.
+    /// Creates a VM that no host runs yet. This needs no quorum, unless its failover is manual.
     pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, VmError> {
-        let fields = vms::fields_of(spec)?;
+        let (fields, is_manual) = (vms::fields_of(spec)?, spec.failover == FailoverMode::Manual);
+        if is_manual {
+            self.0.check_failover(spec.failover)?;
+        }
         let receipt = self.0.host.create(address(id)?, fields).await?.ok_or_else(|| VmError::Exists(id.to_owned()))?;
         // After a failure, `vm run` names the old stop, and `vm start` ends it.
-        let _ = tokio::time::timeout(OLD_STOP_WAIT, self.end_old_stop(id)).await;
+        let _ = tokio::time::timeout(OLD_STOP_WAIT, self.end_old_orders(id)).await;
+        if is_manual {
+            self.set_failover(id, spec.failover).await?;
+        }
         Ok(receipt)
     }
 
-    /// The voters may still have the stop of a deleted VM with this id. A node that is behind leaves it, because that
-    /// VM may still exist.
-    async fn end_old_stop(&self, id: &str) -> Result<(), VmError> {
+    /// The voters may still have the stop and the mode of a deleted VM with this id. A node that is behind leaves them,
+    /// because that VM may still exist.
+    async fn end_old_orders(&self, id: &str) -> Result<(), VmError> {
         let now = self.0.host.now();
-        if self.0.host.look(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(now))
-            && read_decided(&self.0.host, &address(id)?).await?.fields.contains_key("keep_stopped")
-        {
+        if !self.0.host.look(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(now)) {
+            return Ok(());
+        }
+        let old = Vm::of(id, &read_decided(&self.0.host, &address(id)?).await?.fields, Vec::new());
+        if old.keep_stopped {
             self.keep_stopped(id, false).await?;
+        }
+        if !old.failover.is_auto() && old.host.is_none() {
+            self.set_failover(id, FailoverMode::Auto).await?;
         }
         Ok(())
     }
@@ -69,6 +81,7 @@ impl Vms {
     pub(crate) async fn tidy(&self, quorum_for: Duration) {
         let is_due = |lease_ms: Option<u64>| lease_ms.is_some_and(|ms| Duration::from_millis(ms) < quorum_for);
         let lapsed = Quorum::of(&self.0.host).lapsed(COLLECTION).into_iter().filter(|(_, lease_ms)| is_due(*lease_ms));
+        let lapsed = lapsed.filter(|(id, _)| !self.get(id).is_ok_and(|vm| !vm.failover.is_auto()));
         for (id, _) in lapsed.take(TIDIED_MAX) {
             match self.0.take_back(&id).await {
                 Ok(true) => {
@@ -135,17 +148,47 @@ impl Vms {
         self.0.renew(id, token).await
     }
 
+    /// Like [`Vms::renew`], for a supervisor. `followed` is the mode that the previous call has returned, or `Auto` at
+    /// first. Only while that is `Manual` may the VM run beyond its lease. Make one call at a time.
+    pub async fn renew_following(
+        &self,
+        id: &str,
+        token: u64,
+        followed: FailoverMode,
+    ) -> Result<(Grant, FailoverMode), VmError> {
+        self.0.renew_following(id, token, followed).await
+    }
+
+    /// Asks a quorum to change the mode, also while the VM runs. Returns the decided mode, which is
+    /// [`FailoverMode::BecomingAuto`] until a supervisor has confirmed the end of manual failover.
+    pub async fn set_failover(&self, id: &str, mode: FailoverMode) -> Result<FailoverMode, VmError> {
+        self.0.set_failover(id, mode).await
+    }
+
+    /// Shows that a standby on this worker waits for the VM. Call this every second, or a supervised VM cannot migrate
+    /// to the worker. A waiting [`Vms::run`] does it too.
+    pub fn stand_by(&self, id: &str, worker: &str) {
+        self.0.answer_call(id, worker);
+    }
+
     /// Reports that the worker has stopped the VM, and releases the VM for others. The release needs a quorum. Pass the
     /// token under which this worker ran the VM, even if another worker runs the VM now.
     ///
     /// If a supervisor still has the lease, the VM may still run. Then this call only orders the stop, like
-    /// [`Vms::keep_stopped`]. A migration that is already ordered goes on.
+    /// [`Vms::keep_stopped`]. A migration that is already ordered goes on. With manual failover, this call is the way to
+    /// release the VM from an unreachable worker.
     pub async fn stop(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
-        self.0.stop(id, worker, token).await
+        self.stop_as(VmCaller::Other, id, worker, token).await
     }
 
     /// Like [`Vms::stop`]. A supervisor calls this when no process of the VM is left.
     pub async fn stop_as(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
+        // Nobody takes such a VM back, so the word of a person stands in for that of a silent supervisor.
+        let is_lost = |vm: Vm| {
+            let is_silent = || !Workers::of(&self.0.host).get(worker).is_ok_and(|worker| worker.alive);
+            !vm.failover.is_auto() && (vm.is_expired() || is_silent())
+        };
+        let caller = if self.get(id).is_ok_and(is_lost) { VmCaller::Supervisor } else { caller };
         self.0.stop_as(caller, id, worker, token).await
     }
 
@@ -156,7 +199,19 @@ impl Vms {
     }
 
     /// Sets the migration target. The worker `to` can run the VM after the current worker has stopped it.
+    /// If a supervisor runs the VM, a standby on `to` must wait for it.
     pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmError> {
+        let vm = self.get(id)?;
+        if vm.supervised_on.contains(&vm.migrate(to).map(|migration| migration.from).unwrap_or_default()) {
+            let workers = Workers::of(&self.0.host);
+            if !workers.get(to).is_ok_and(|worker| worker.alive) {
+                return Err(VmError::NoStandby(to.to_owned()));
+            }
+            // A node of version 0.2 does not answer for its standbys.
+            if workers.withheld(to).is_none() && self.0.host.look(|replica| replica.membership().may_stay_silent()) {
+                self.0.call_standby(id, to).await?;
+            }
+        }
         self.0.migrate(id, token, to).await
     }
 }

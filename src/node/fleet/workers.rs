@@ -9,6 +9,7 @@ use std::time::Duration;
 use folkmoot_contract::WorkerWork;
 use folkmoot_core::document::{Address, AddressError, Edit, Write};
 use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::capacity::Amounts;
 use folkmoot_fleet::presence::Presence;
 use folkmoot_fleet::workers::automatic::Contact;
 use folkmoot_fleet::workers::metrics::{Ranking, Summary, rank};
@@ -22,6 +23,7 @@ use folkmoot_fleet::{Host, vms};
 use crate::data::DataNode;
 use crate::data::read::Shown;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody};
+use crate::fleet::capacity::Capacities;
 use crate::fleet::presence::Heartbeat;
 use crate::fleet::tasks::Tasks;
 use crate::fleet::vms::Vms;
@@ -66,6 +68,7 @@ impl Workers {
     /// must send each heartbeat before the previous heartbeat expires.
     pub async fn register(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkerError> {
         let (address, now_ms) = (address(id)?, self.node.wall_ms());
+        self.change_limits(id, spec).await?;
         let beat = Heartbeat::new(&self.node, Presence::WORKER, &address);
         let change = |shown: Option<Shown>| {
             let worker = shown.map(|shown| self.worker(id, &shown));
@@ -76,7 +79,23 @@ impl Workers {
 
     /// Changes the capacity and labels. Does not count as a heartbeat.
     pub async fn update(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkerError> {
+        self.get(id)?;
+        self.change_limits(id, spec).await?;
         self.edit(id, |worker| update(Some(worker), spec)).await
+    }
+
+    /// Once a worker has limits, only a quorum can change its capacity.
+    async fn change_limits(&self, id: &str, spec: &WorkerSpec) -> Result<(), WorkerError> {
+        update(None, spec)?;
+        if let Some((wanted, _)) = spec.capacity.as_ref().zip(self.limits(id)).filter(|(wanted, now)| *wanted != now) {
+            Capacities::of(&self.node).set_limits(id, &wanted.0.clone().into_iter().collect()).await?;
+        }
+        Ok(())
+    }
+
+    fn limits(&self, id: &str) -> Option<Resources> {
+        let limits = Capacities::of(&self.node).read(id).ok()?.escrow.limits;
+        Some(resources_of(&limits)).filter(|limits| !limits.0.is_empty())
     }
 
     /// Records a heartbeat. Only the first one after a silence needs a write. If the worker lists its running tasks,
@@ -194,16 +213,23 @@ impl Workers {
         worker_of(id, &shown.view.fields, shown.is_current("heartbeat"))
     }
 
-    /// Reads a worker, with its claims and the drain of its host. Like `with_metrics`, this locks the replica.
+    /// Reads a worker, with its claims, its limits and the drain of its host. Like `with_metrics`, this locks the replica.
     fn with_claims(&self, id: &str, shown: &Shown) -> Worker {
         let (mut worker, claimed) = (self.worker(id, shown), self.claimed_by(id));
         // With a long lease, minutes can pass between two requests of a busy worker.
         worker.alive |= worker.automatic && !claimed.is_empty();
         worker.running_tasks.extend(claimed);
+        worker.capacity = self.limits(id).unwrap_or(worker.capacity);
         if worker.host.is_some() && matches!(self.withheld(id), Some(Withheld::HostDrained(_))) {
             worker.status = Status::Draining;
         }
         worker
+    }
+
+    /// The document of an expired host stays, so that its drain does.
+    fn has_expired(&self, worker: &Worker) -> bool {
+        let node = worker.node.as_ref().filter(|_| !worker.alive).and_then(|node| node.parse().ok());
+        node.is_some_and(|node| self.node.look(|replica| replica.members().has_expired(&node)))
     }
 
     fn claimed_by(&self, id: &str) -> BTreeSet<String> {
@@ -233,7 +259,7 @@ impl Workers {
             let (mut found, mut last) = (Vec::new(), after.map(str::to_owned));
             for (scanned, (id, shown)) in self.node.documents(COLLECTION, after).enumerate() {
                 let worker = self.with_claims(&id, &shown);
-                let is_wanted = filter.wants(&worker);
+                let is_wanted = filter.wants(&worker) && !self.has_expired(&worker);
                 if scanned == SCANNED_MAX || is_wanted && found.len() == limit {
                     return (found, last);
                 }
@@ -251,11 +277,11 @@ impl Workers {
     }
 
     /// Returns the active workers that meet `needs`. The worker with the most free capacity comes first. The result
-    /// also says why the other workers were rejected. The VMs on a host reduce its free capacity. Nothing is reserved:
+    /// also says why the other workers were rejected. VMs and reservations reduce the free capacity. Nothing is reserved:
     /// two requests at the same time may get the same worker.
     pub fn assign(&self, needs: &Needs, limit: usize) -> Result<Assignment, WorkerError> {
         let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
-        assign(&workers, &self.node.if_intact(|| self.taken_by_vms())?, needs, limit)
+        assign(&workers, &self.node.if_intact(|| self.taken())?, needs, limit)
     }
 
     /// Like [`Workers::assign`], but ranks the workers by a metric. A worker without a fresh value gets no work. Give
@@ -265,7 +291,7 @@ impl Workers {
             self.fetch_measurements().await;
         }
         let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
-        let mut assignment = assign(&workers, &self.node.if_intact(|| self.taken_by_vms())?, needs, SCANNED_MAX)?;
+        let mut assignment = assign(&workers, &self.node.if_intact(|| self.taken())?, needs, SCANNED_MAX)?;
         rank(ranking, &mut assignment, &workers, rand::random())?;
         assignment.candidates.truncate(limit);
         Ok(assignment)
@@ -276,19 +302,25 @@ impl Workers {
         Ok(self.node.if_intact(|| {
             let mut counts: BTreeMap<_, _> = STATES.into_iter().map(|state| (state, 0)).collect();
             for (id, shown) in self.node.documents(COLLECTION, None).take(SCANNED_MAX) {
-                *counts.entry(self.with_claims(&id, &shown).state()).or_default() += 1;
+                let worker = self.with_claims(&id, &shown);
+                *counts.entry(worker.state()).or_default() += u64::from(!self.has_expired(&worker));
             }
             counts
         })?)
     }
 
-    fn taken_by_vms(&self) -> BTreeMap<String, Resources> {
+    /// The resources that VMs and other reservations use on each worker.
+    fn taken(&self) -> BTreeMap<String, Resources> {
         let (vms, mut taken) = (Vms::of(&self.node), BTreeMap::<String, Resources>::new());
         for (id, shown) in self.node.documents(vms::COLLECTION, None).take(SCANNED_MAX) {
             let vm = vms.0.vm(&id, &shown.view.fields, shown.stale);
-            if let (false, Some(host), Some(size)) = (vm.is_expired(), vm.host, vm.size) {
+            if let (true, Some(host), Some(size)) = (vm.is_held(), vm.host, vm.size) {
                 taken.entry(host).or_default().add(&size.into());
             }
+        }
+        for capacity in Capacities::of(&self.node).list(None, SCANNED_MAX).unwrap_or_default().0 {
+            let others = capacity.placements().0.into_iter().filter(|placed| !placed.thing.starts_with("vms/"));
+            others.for_each(|it| taken.entry(capacity.worker.clone()).or_default().add(&resources_of(&it.amounts)));
         }
         taken
     }
@@ -327,6 +359,10 @@ pub fn note_worker(node: &DataNode, contact: Contact<'_>) {
     {
         tracing::debug!(worker = contact.worker, %error, "cannot write the heartbeat of a worker");
     }
+}
+
+fn resources_of(amounts: &Amounts) -> Resources {
+    Resources(amounts.iter().map(|(resource, amount)| (resource.to_owned(), amount)).collect())
 }
 
 fn address(id: &str) -> Result<Address, AddressError> {

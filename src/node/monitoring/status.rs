@@ -2,6 +2,7 @@
 
 use folkmoot_contract::{CatchUpView, ClusterView, IncompatiblePeer, JoiningView, MemberView, PeerView};
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::members::member::Member;
 
 use crate::cluster::gate;
 use crate::cluster::membership::{liveness_name, state_of};
@@ -24,7 +25,9 @@ impl Cluster {
         let (state, digests, counts) = (replica.state(), replica.state().digests(), replica.state().counts());
         let (own, now) = (replica.own_seq(), self.monitor.node.now());
         // A member that left long ago has only a reduced document.
-        let listed = replica.members().iter().filter(|(_, member)| !member.left || !member.software.is_empty());
+        let is_listed =
+            |it: &Member| !it.left || !(it.software.is_empty() || it.has_expired() || it.expiry.is_ephemeral);
+        let listed = replica.members().iter().filter(|(id, member)| is_listed(member) || **id == replica.id().node);
         let members = listed.map(|(id, member)| {
             let is_self = *id == self.monitor.node.id();
             let has = if is_self { own } else { replica.membership().reported_of_us(id) };

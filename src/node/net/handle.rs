@@ -183,6 +183,11 @@ impl Handle {
         }
     }
 
+    /// A host that has just dialled this node with a retired key.
+    pub fn host_with_old_key(&self) -> Option<std::net::IpAddr> {
+        self.shared.keys.as_ref()?.host_with_old_key()
+    }
+
     /// True if a peer has recently answered that the current key is retired.
     pub fn is_key_retired(&self) -> bool {
         self.shared.keys.as_ref().is_some_and(SharedKeys::is_retired)

@@ -1,6 +1,7 @@
 //! The pre-shared keys that the handshakes use. The node replaces them while the transport runs.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,8 @@ use crate::secret::Secret;
 
 /// A notice that the key is retired counts for this long. That is twice the longest wait between two dials.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(60);
+/// A node that misses members dials them every second. So after this silence, it has stopped or has got the key.
+const OLD_KEY_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The pre-shared keys of a private network.
 #[derive(Debug, Clone, Default)]
@@ -30,13 +33,15 @@ struct State {
     keys: NetworkKeys,
     /// The last time that a peer said that the current key is retired.
     noticed: Option<Instant>,
+    /// The last host that has dialled with a retired key, and when.
+    old_key: Option<(IpAddr, Instant)>,
     /// Set when the current key changes: the peers whose connections may stay open.
     kept: Option<BTreeSet<NodeId>>,
 }
 
 impl SharedKeys {
     pub fn new(keys: NetworkKeys) -> Self {
-        Self(Arc::new(Mutex::new(State { keys, noticed: None, kept: None })))
+        Self(Arc::new(Mutex::new(State { keys, noticed: None, old_key: None, kept: None })))
     }
 
     pub fn get(&self) -> NetworkKeys {
@@ -69,6 +74,14 @@ impl SharedKeys {
         if state.keys.current == *key {
             state.noticed = Some(Instant::now());
         }
+    }
+
+    pub fn on_old_key(&self, host: IpAddr) {
+        self.0.lock().old_key = Some((host, Instant::now()));
+    }
+
+    pub fn host_with_old_key(&self) -> Option<IpAddr> {
+        self.0.lock().old_key.filter(|(_, at)| at.elapsed() < OLD_KEY_LIFETIME).map(|(host, _)| host)
     }
 
     pub fn is_retired(&self) -> bool {

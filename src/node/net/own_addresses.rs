@@ -22,6 +22,8 @@ pub(super) struct OwnAddresses {
     reported: Vec<Multiaddr>,
     /// Other addresses at which a peer has reached this node, the newest first.
     observed: Vec<Multiaddr>,
+    /// True if a peer has reached this node at the address of a listener.
+    is_listener_reached: bool,
     /// True if the node has not been told about a change.
     pub has_news: bool,
 }
@@ -47,7 +49,9 @@ impl OwnAddresses {
 
     /// The addresses that others should dial. Advertised addresses replace all others.
     pub fn announced(&self) -> Vec<Multiaddr> {
-        self.listening().filter(|_| self.advertised.is_empty()).cloned().chain(self.external()).collect()
+        let listening = Vec::from_iter(self.listening().filter(|_| self.advertised.is_empty()).cloned());
+        // Discovery prefers the first address. Behind a published port, no peer reaches those of the listeners.
+        if self.is_listener_reached { [listening, self.external()] } else { [self.external(), listening] }.concat()
     }
 
     /// Has the listeners even beside advertised addresses, because many routers forward no port from the inside.
@@ -91,6 +95,10 @@ impl OwnAddresses {
     /// A peer has reached this node at this address. A name or a loopback address may mean another host elsewhere.
     pub fn on_observed(&mut self, text: &str) {
         let Some(Ok((address, _))) = address::dialable(text).as_deref().map(address::parse) else { return };
+        if self.listens_on(&address) && !is_loopback(&address) && !self.is_listener_reached {
+            self.is_listener_reached = true;
+            self.has_news |= !self.observed.is_empty();
+        }
         let is_known = self.listens_on(&address) || self.observed.contains(&address);
         if self.advertised.is_empty() && !is_known && address::ip(&address).is_some() && !is_loopback(&address) {
             tracing::info!(%address, "a peer has reached this node at another address; announcing it");

@@ -23,6 +23,8 @@ const OPENING: [u8; 20] = *b"\x13/multistream/1.0.0\n";
 const NOTICE: [u8; 20] = *b"\x13/folkmoot/retired/\n";
 /// The error of a dial that got the notice.
 pub(super) const RETIRED: &str = "the cluster key was rotated, and this node has an old key";
+/// The error of the listener in that case.
+pub(super) const HAS_RETIRED: &str = "the peer has a retired cluster key";
 /// A dialler sends about 100 bytes before it waits for an answer.
 const DRAINED_BYTES_MAX: u64 = 4 << 10;
 /// The most bytes that one write encrypts. This is also the size limit of a noise frame.
@@ -82,7 +84,7 @@ pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     retired.close().await?;
     // Closing a socket with unread bytes resets the connection. The dialler could then lose the notice.
     let _ = futures::io::copy(retired.take(DRAINED_BYTES_MAX), &mut futures::io::sink()).await;
-    Err(io::Error::other("the peer has a retired cluster key"))
+    Err(io::Error::other(HAS_RETIRED))
 }
 
 /// Returns this node's nonce, and the peer's nonce.

@@ -27,6 +27,7 @@ use super::nat::dial_back::KNOCKED;
 use super::nat::request::Open;
 use super::nat::traversal::Traversal;
 use super::pairing::Pairing;
+use super::private::HAS_RETIRED;
 use super::private::RETIRED;
 use super::shared::Shared;
 use super::transport::{self, Behaviour, BehaviourEvent};
@@ -280,6 +281,9 @@ impl Loop {
             SwarmEvent::IncomingConnectionError { error, .. } if chain(&error).contains(KNOCKED) => {}
             SwarmEvent::IncomingConnectionError { send_back_addr, error, .. } => {
                 self.shared.counters.refused.add(1);
+                if let Some(keys) = self.shared.keys.as_ref().filter(|_| chain(&error).contains(HAS_RETIRED)) {
+                    super::address::ip(&send_back_addr).into_iter().for_each(|host| keys.on_old_key(host));
+                }
                 tracing::debug!(address = %send_back_addr, reason = chain(&error), "refused a connection");
             }
             SwarmEvent::NewListenAddr { listener_id, address } => self.on_listening(listener_id, &address),

@@ -157,7 +157,7 @@ impl HistoryThread {
         let Archiver { archive, bytes, .. } = &node.effects.history;
         let mut exchange = Exchange::new(PATIENCE_MS, rand::random());
         let (mut queries, mut readers, mut due) = (VecDeque::new(), Vec::new(), Instant::now() + TICK);
-        let (mut activity, mut active_at) = (0, Instant::now());
+        let (mut activity, mut active_at, mut relief) = (0, Instant::now(), super::disk_budget::Relief::default());
         loop {
             let request = self.requests.recv_timeout(due.saturating_duration_since(Instant::now()));
             let Ok(now) = node.replica.read_intact().map(|replica| replica.surroundings(node.now())) else { return };
@@ -184,6 +184,7 @@ impl HistoryThread {
                 continue;
             }
             let space = node.watchdog.watch(Operation::History, 0, || node.disk_budget.space());
+            relief.step(node, space.is_some_and(|space| space.spare_bytes < 0));
             if let Some(upkeep) = &mut self.upkeep {
                 upkeep.space = space.filter(|_| self.files.is_some());
                 upkeep.is_disk_full = node.disk_is_full.load(Ordering::Relaxed);

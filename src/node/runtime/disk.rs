@@ -198,6 +198,13 @@ fn run_flush(node: &Runtime, store: &mut Store, log: &LogDir, ticket: Ticket, fl
     if let Err(error) = node.watchdog.watch(Operation::Flush, bytes, || log.delete_below(flush.keep_from)) {
         tracing::warn!(%error, "cannot delete old files of the write-ahead log; the next flush tries again");
     }
+    if node.disk_budget.take_shrink(flush.keep_from) {
+        let live_bytes = node.replica.read().state().bytes();
+        match node.watchdog.watch(Operation::Flush, live_bytes, || store.shrink(live_bytes as u64)) {
+            Ok(()) => node.disk_budget.shrunk.send_replace(()),
+            Err(error) => tracing::warn!(%error, "cannot make the files of the store smaller"),
+        }
+    }
     Ok(())
 }
 

@@ -3,6 +3,8 @@
 //! The store and the log take what they need. The others keep a quarter of the budget and of the disk free for them,
 //! and room for the next full checkpoint. Old history yields first, and then old checkpoints. The newest good
 //! checkpoint stays, even if the node must refuse writes.
+//!
+//! Deleting documents alone frees nothing. So once space has been short, each halving of the state starts a [`Relief`].
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -28,6 +30,11 @@ const BUDGET_BYTES_MIN: u64 = 64 << 20;
 const KEPT_FRACTION: u64 = 20;
 /// While the free space hardly changes, the measurements take this fraction of the time.
 const MEASURING_FRACTION: u32 = 1_000;
+/// The halving of a smaller state frees too little.
+const STATE_BYTES_MIN: usize = 1 << 20;
+/// While space is short, a log of this size is freed at this interval.
+const LOG_BYTES_MIN: usize = 4 << 20;
+const FREE_LOG_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct DiskBudget {
@@ -41,6 +48,43 @@ pub(crate) struct DiskBudget {
     base_bytes: AtomicU64,
     /// Is sent each time that the history has nothing more to delete. True if space is still short.
     pub shortage: watch::Sender<bool>,
+    /// The store must shrink after the flush of this commit.
+    shrink_after: Mutex<Option<u64>>,
+    /// Is sent after that. The next checkpoint is then much smaller.
+    pub shrunk: watch::Sender<()>,
+}
+
+/// Frees the space of deleted documents: their removal records, the log, the files of the store, and the checkpoint.
+#[derive(Debug, Default)]
+pub(super) struct Relief {
+    /// The largest state since the last relief, in bytes. `None` until space has been short.
+    peak_bytes: Option<usize>,
+    log_freed: Option<Instant>,
+}
+
+impl Relief {
+    /// Call this about once a second.
+    pub fn step(&mut self, node: &Runtime, is_short: bool) {
+        if self.peak_bytes.is_none() && !is_short && !node.memory.is_full() {
+            return;
+        }
+        let (bytes, log_bytes) = {
+            let replica = node.replica.read();
+            (replica.state().bytes(), replica.disk().log_bytes())
+        };
+        let has_halved = self.peak_bytes.is_some_and(|peak| peak >= STATE_BYTES_MIN && bytes <= peak / 2);
+        // The deletions may have come before a restart.
+        let shrinks = has_halved || self.peak_bytes.is_none() && is_short;
+        self.peak_bytes = Some(if has_halved { bytes } else { self.peak_bytes.unwrap_or(0).max(bytes) });
+        let is_log_due = self.log_freed.is_none_or(|at| at.elapsed() >= FREE_LOG_EVERY);
+        if shrinks || is_short && is_log_due && log_bytes >= LOG_BYTES_MIN {
+            self.log_freed = Some(Instant::now());
+            let _ = node.with_replica(|replica, now| {
+                let mut after = node.disk_budget.shrink_after.lock();
+                *after = Some(replica.free_space(has_halved, now)).filter(|_| shrinks).or(*after);
+            });
+        }
+    }
 }
 
 impl DiskBudget {
@@ -51,9 +95,9 @@ impl DiskBudget {
                 BUDGET_BYTES_MIN >> 20
             )));
         }
-        let (used_bytes, checkpoint_bytes, base_bytes, shortage) = Default::default();
+        let (used_bytes, checkpoint_bytes, base_bytes, shortage, shrink_after, shrunk) = Default::default();
         let measured = Mutex::new((0, Instant::now()));
-        Ok(Self { dir, bytes, used_bytes, measured, checkpoint_bytes, base_bytes, shortage })
+        Ok(Self { dir, bytes, used_bytes, measured, checkpoint_bytes, base_bytes, shortage, shrink_after, shrunk })
     }
 
     /// The size of the data directory at the last measurement, and the setting.
@@ -64,6 +108,11 @@ impl DiskBudget {
     /// The size that the setting allows for a new base or checkpoint. The last eighth is only for writes.
     pub fn room_bytes(&self) -> u64 {
         self.usage().map_or(u64::MAX, |(used, max)| (max - max / 8).saturating_sub(used))
+    }
+
+    /// True once, for the flush after which the store must shrink. `keep_from` is its first commit in the log.
+    pub(super) fn take_shrink(&self, keep_from: u64) -> bool {
+        self.shrink_after.lock().take_if(|commit| keep_from > *commit).is_some()
     }
 
     /// Keeps room for a checkpoint of this size.

@@ -203,9 +203,12 @@ impl Runtime {
         if let Event::Liveness { .. }
         | Event::Partitioned(_)
         | Event::Neighbours
+        | Event::AtWork
         | Event::ClusterKnown(_)
         | Event::VotersChanged(_) = event
         {
+            let misses_members = replica.cluster().is_none() || !replica.membership().unreachable().is_empty();
+            self.misses_members.store(misses_members, Ordering::Relaxed);
             self.on_members_changed();
         }
         match event {
@@ -242,6 +245,7 @@ impl Runtime {
                 self.effects.net.iter().for_each(|net| net.urgent(!unreachable.is_empty()));
             }
             Event::Neighbours => self.write_book(replica),
+            Event::AtWork => {}
             Event::ClusterKnown(cluster) => tracing::info!(%cluster, "this node is a member of the cluster"),
             Event::Refused { peer, refusal } => {
                 tracing::warn!(peer = %peer.short(), ?refusal, "refused by a peer");

@@ -55,6 +55,8 @@ pub(crate) struct Runtime {
     pub stable: RwLock<Clock>,
     pub trouble: Mutex<Option<StorageTrouble>>,
     pub disk_is_full: AtomicBool,
+    /// True while this node has no cluster, or cannot reach some members.
+    pub misses_members: AtomicBool,
     /// A copy of `MembershipView::has_data`. Every request reads this copy, so that it does not need the replica's lock.
     pub has_data: AtomicBool,
     pub stopping: watch::Sender<bool>,
@@ -104,6 +106,7 @@ impl Runtime {
             stable: RwLock::default(),
             trouble: Mutex::default(),
             disk_is_full: AtomicBool::new(false),
+            misses_members: AtomicBool::new(true),
             stopping: supervisor.stopping.clone(),
             supervisor,
             started: Instant::now(),
@@ -186,15 +189,29 @@ impl Runtime {
 
     /// The current problem with the store. While there is one, writes are refused before they change anything.
     pub fn storage_trouble(&self) -> Option<StorageTrouble> {
+        self.storage_failure().or_else(|| self.shortage())
+    }
+
+    /// A problem that leaves no room even for deletions and essential writes.
+    pub fn storage_failure(&self) -> Option<StorageTrouble> {
+        let hung = || self.watchdog.overdue(&[Operation::Commit, Operation::Flush, Operation::Probe]);
+        let failed = self.trouble.lock().clone();
+        failed.or_else(|| hung().map(|cause| StorageTrouble { is_full: false, cause }))
+    }
+
+    /// The problem of a disk that has only its reserve left.
+    pub fn shortage(&self) -> Option<StorageTrouble> {
         let cause = || match self.disk_budget.usage().filter(|(used, max)| used >= max) {
             Some((_, max)) => format!("the data directory has reached the setting `disk_budget`, {} MiB", max >> 20),
             None => format!("less than {} MiB are free on the data directory's disk", FREE_BYTES_MIN >> 20),
         };
-        let low =
-            || self.disk_is_full.load(Ordering::Relaxed).then(|| StorageTrouble { is_full: true, cause: cause() });
-        let hung = || self.watchdog.overdue(&[Operation::Commit, Operation::Flush, Operation::Probe]);
-        let failed = self.trouble.lock().clone();
-        failed.or_else(low).or_else(|| hung().map(|cause| StorageTrouble { is_full: false, cause }))
+        self.disk_is_full.load(Ordering::Relaxed).then(|| StorageTrouble { is_full: true, cause: cause() })
+    }
+
+    /// True if this node has missed a rotation of the key, or its cluster was restored without it. Anybody with an old
+    /// key can forge the notice. So this node believes the notice only while it cannot reach some members.
+    pub fn is_locked_out(&self) -> bool {
+        self.misses_members.load(Ordering::Relaxed) && self.effects.net.as_ref().is_some_and(|net| net.is_key_retired())
     }
 
     /// True if this replica's ops up to `seq` are on this disk.

@@ -76,6 +76,9 @@ impl Runtime {
 
     /// Waits until the claims of another cluster had time to arrive. Fails if a claim has stopped this node.
     async fn may_decide(&self) -> Result<(), QuorumError> {
+        if self.is_locked_out() {
+            return Err(QuorumError::OldKey);
+        }
         let PendingRequests { decides_from, stop_reason: reason, .. } = &self.asks;
         if let Some(wait) = decides_from.get().and_then(|from| from.checked_duration_since(Instant::now())) {
             self.wait_until(wait, || reason.get().is_some() || !self.is_alone(&self.replica.read())).await;

@@ -37,6 +37,11 @@ pub(super) trait Backend: Send {
 
     /// Visits the keys in `from..to`, in ascending or descending order, until `visit` returns `Break`.
     fn scan(&self, from: &[u8], to: &[u8], order: Order, visit: Visit<'_>) -> Result<(), StoreError>;
+
+    /// Gives the unused part of its files back. Open the backend again afterwards, even after an error.
+    fn shrink(&mut self) -> Result<(), StoreError> {
+        Ok(())
+    }
 }
 
 pub(super) type FlatWrites = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
@@ -63,6 +68,8 @@ pub const RESERVE_BYTES: u64 = 32 << 20;
 /// Multiply the size of a batch by this factor to get the maximum disk space that the batch needs. A batch needs extra
 /// space because whole pages are rewritten.
 const GROWTH_MAX: u64 = 4;
+/// An empty store needs about this much.
+const EMPTY_BYTES: u64 = 4 << 20;
 
 /// Ordered maps on a disk, with one writer. A batch is atomic over all trees. Batches take effect in their order.
 pub struct Store {
@@ -81,6 +88,8 @@ pub struct Store {
     redo_end: Option<u64>,
     /// The backend's file with the records. It stays open, so that no new file can get its inode.
     records_file: Option<(File, OpenPath)>,
+    /// The path of that file, while a new one may take its place.
+    replaced_file: Option<PathBuf>,
     /// True if a write failed inside the backend. The backend must be reopened before the next write. Until it is
     /// reopened, the tallies may lack the last batch.
     stopped: bool,
@@ -116,6 +125,7 @@ impl Store {
             watermark,
             redo_end: None,
             records_file,
+            replaced_file: None,
             stopped: false,
             damaged,
         })
@@ -159,6 +169,20 @@ impl Store {
     /// writes a key twice, the last write counts.
     pub fn apply(&mut self, batch: &WriteBatch, durability: Durability) -> Result<(), StoreError> {
         self.write(self.flatten(batch.writes.iter().map(RowRef::Write))?, durability)
+    }
+
+    /// Rewrites the files if they are mostly empty. `live_bytes` is the approximate size of the records. Call this
+    /// only after a durable batch. A crash in between loses nothing.
+    pub fn shrink(&mut self, live_bytes: u64) -> Result<(), StoreError> {
+        let file_bytes = self.records_file.as_ref().and_then(|(file, _)| file.metadata().ok()).map_or(0, |it| it.len());
+        if file_bytes <= EMPTY_BYTES + GROWTH_MAX * live_bytes {
+            return Ok(());
+        }
+        self.prepare(live_bytes as usize)?;
+        let Some(backend) = &mut self.backend else { return Err(closed()) };
+        (self.stopped, self.replaced_file) = (true, self.records_file.take().map(|(_, open_path)| open_path.path));
+        let shrunk = catch(|| backend.shrink());
+        self.reopen().and(shrunk)
     }
 
     /// Turns rows into the records of the backend.
@@ -369,6 +393,10 @@ impl Store {
         let (backend, tallies, number) = open_backend(&self.opener).map_err(|error| self.remember(error))?;
         (self.tallies, self.number) = (tallies, number);
         self.check_age()?;
+        if let Some(path) = self.replaced_file.clone() {
+            self.watch_records_file(path).map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
+            self.replaced_file = None;
+        }
         (self.backend, self.stopped) = (Some(backend), false);
         Ok(())
     }

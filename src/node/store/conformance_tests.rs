@@ -207,6 +207,24 @@ fn many_keys_come_back_in_order(disk: &Disk) {
     assert!(all(&disk.open(), Tree::Cells) == expected.collect::<Records>());
 }
 
+fn a_mostly_empty_store_shrinks_and_keeps_its_records(disk: &Disk) {
+    let file = store_dir(disk.dir.path()).join(if disk.kind == StoreKind::Sled {
+        super::sled::FILE
+    } else {
+        super::redb::FILE
+    });
+    let (bytes, large) = (|| std::fs::metadata(&file).unwrap().len(), vec![7; 100_000]);
+    write(&mut disk.open(), |batch| (0..200_u8).for_each(|key| batch.put(Tree::Meta, [key], large.clone())));
+    let mut store = disk.open();
+    write(&mut store, |batch| (1..200_u8).for_each(|key| batch.remove(Tree::Meta, [key])));
+    let before = bytes();
+    store.shrink(100_000).unwrap();
+    assert!(bytes() < before / 3, "{} of {before} bytes", bytes());
+    put(&mut store, Tree::Meta, &["later"]);
+    drop(store);
+    assert_eq!(all(&disk.open(), Tree::Meta), [(vec![0], large), (b"later".to_vec(), b"later".to_vec())]);
+}
+
 fn a_flipped_bit_in_a_record_is_damage(disk: &Disk) {
     let mut store = disk.open();
     write(&mut store, |batch| ["a", "b", "c"].into_iter().for_each(|key| batch.put(Tree::Cells, key, vec![1; 20_000])));
@@ -336,4 +354,5 @@ conformance! {
     a_flipped_bit_in_a_record_is_damage
     a_record_that_is_missing_is_damage
     reads_and_writes_work_after_a_failed_write
+    a_mostly_empty_store_shrinks_and_keeps_its_records
 }

@@ -83,6 +83,10 @@ impl Backend for Redb {
         keys.map(one).collect()
     }
 
+    fn shrink(&mut self) -> Result<(), StoreError> {
+        self.db.compact().map(drop).map_err(redb_error)
+    }
+
     fn read(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let Some(records) = self.records()? else { return Ok(None) };
         let value = records.get(key).map_err(redb_error)?;

@@ -11,6 +11,9 @@
 //! that has more than 256 keys. A page can exceed these limits a little before it is split. Even with 20 records of 16
 //! KiB or 320 keys of 1 KiB, a page is smaller than a quarter of a segment.
 //!
+//! **Shrinking.** sled hardly ever gives space back. So the backend copies its records into a new database, and the
+//! next opening puts the file of that copy in the place of the old one.
+//!
 //! ```text
 //! head   key → number of further parts (u32, little endian) · first part
 //! parts  key with the top bit of its first byte set · index from 1 (u32, big endian) → part
@@ -18,7 +21,7 @@
 
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use sled::{Batch, Db, IVec};
@@ -30,6 +33,9 @@ use super::record::checksum_of;
 
 /// The file with the records. sled chooses this name.
 pub(super) const FILE: &str = "db";
+/// The directory of an unfinished copy, and the file of a finished one.
+const COPY_DIR: &str = "copy";
+const COPY_FILE: &str = "db.copy";
 const SEGMENT_BYTES: usize = 2 << 20;
 const PART_BYTES: usize = 16 << 10;
 const HEAD_LEN: usize = 4;
@@ -48,11 +54,13 @@ pub(super) struct Sled {
     /// A second handle to sled's file. sled does not give access to its own handle. `sync_all` works through any
     /// handle.
     file: File,
+    dir: PathBuf,
 }
 
 impl Sled {
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
-        forget_unfinished_snapshots(dir).map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
+        let io = |cause| StoreError::from_io(cause, Changed::Nothing);
+        forget_unfinished_snapshots(dir).and_then(|()| take_copy(dir)).map_err(io)?;
         let deadline = Instant::now() + UNLOCK_WAIT;
         let db = loop {
             match config(dir).open() {
@@ -62,13 +70,12 @@ impl Sled {
                 other => break other.map_err(sled_error)?,
             }
         };
-        let io = |cause| StoreError::from_io(cause, Changed::Nothing);
         let file = File::options().read(true).write(true).open(dir.join(FILE)).map_err(io)?;
         // Opening may have created the log, the configuration and a snapshot. Make their names durable.
         file.sync_all().map_err(io)?;
         File::open(dir.join("conf")).and_then(|conf| conf.sync_all()).map_err(io)?;
         durable::sync_dir(&dir.join("blobs")).and_then(|()| durable::sync_dir(dir)).map_err(io)?;
-        Ok(Self { db, file })
+        Ok(Self { db, file, dir: dir.to_owned() })
     }
 
     fn join(&self, key: &[u8], head: &[u8]) -> Result<Vec<u8>, StoreError> {
@@ -130,7 +137,47 @@ fn forget_unfinished_snapshots(dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
+/// Puts a finished copy in the place of the old file. After a crash, this function runs again.
+fn take_copy(dir: &Path) -> io::Result<()> {
+    if dir.join(COPY_DIR).exists() {
+        std::fs::remove_dir_all(dir.join(COPY_DIR))?;
+    }
+    if !dir.join(COPY_FILE).try_exists()? {
+        return Ok(());
+    }
+    // A snapshot describes the old file. Without one, sled reads the whole file.
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with("snap.") {
+            std::fs::remove_file(entry.path())?;
+        }
+    }
+    durable::sync_dir(dir)?;
+    std::fs::rename(dir.join(COPY_FILE), dir.join(FILE))?;
+    durable::sync_dir(dir)
+}
+
 impl Backend for Sled {
+    fn shrink(&mut self) -> Result<(), StoreError> {
+        let copy = Self::open(&self.dir.join(COPY_DIR))?;
+        for record in self.db.iter() {
+            let (key, value) = record.map_err(sled_error)?;
+            copy.db.insert(&key, &value).map_err(sled_error)?;
+            [&*self, &copy].into_iter().try_for_each(|sled| sled.count_use(&key, value.len()))?;
+        }
+        copy.db.flush().map_err(sled_error)?;
+        let Self { db, file, dir } = copy;
+        drop(db);
+        let finish = || {
+            // The threads of the copy have ended when its lock is free.
+            file.lock()?;
+            file.sync_all()?;
+            std::fs::rename(dir.join(FILE), self.dir.join(COPY_FILE))?;
+            durable::sync_dir(&self.dir)
+        };
+        finish().map_err(|cause| StoreError::from_io(cause, Changed::Nothing))
+    }
+
     fn write(&mut self, writes: &FlatWrites, durability: Durability) -> Result<(), StoreError> {
         let mut batch = Batch::default();
         for (key, value) in writes {

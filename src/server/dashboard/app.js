@@ -23,6 +23,7 @@ import { Services } from './pages/services.js';
 import { Tasks } from './pages/tasks.js';
 import { Vm } from './pages/vm.js';
 import { Vms } from './pages/vms.js';
+import { Worker } from './pages/worker.js';
 import { Workers } from './pages/workers.js';
 
 /** The groups of the navigation. The address of a page is its title in lower case. */
@@ -31,7 +32,7 @@ const GROUPS = [
   { Workers, Tasks, VMs: Vms, Locks, Services },
   { Checkpoints, Alerts, Audit },
 ];
-const PAGES = Object.entries(Object.assign({ Conflict, Document, VM: Vm }, ...GROUPS));
+const PAGES = Object.entries(Object.assign({ Conflict, Document, VM: Vm, Worker }, ...GROUPS));
 const toggleEditing = () => (editing.value = !editing.value);
 /** Only these pages can change something. */
 const mayEdit = () => mayWrite.value && ['conflict', 'document', 'tasks'].includes(route.value.page);

@@ -41,6 +41,7 @@ static FILES: &[File] = embed![
     "pages/tasks.js",
     "pages/vm.js",
     "pages/vms.js",
+    "pages/worker.js",
     "pages/workers.js",
     "parts/action.js",
     "parts/chart.js",

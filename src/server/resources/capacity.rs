@@ -9,7 +9,7 @@ use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT};
 
-const PROBLEMS: &[&[Kind]] = &[
+pub(super) const PROBLEMS: &[&[Kind]] = &[
     OF_WRITES,
     OF_QUORUMS,
     &[Kind::NotFound, Kind::BadCapacity, Kind::NoRoom, Kind::Drained, Kind::Held, Kind::BodyTooLarge, Kind::DoesNotFit],

@@ -26,7 +26,10 @@ pub(crate) fn operations(api: &mut Operations) {
         .description("Checks that the process is alive. Restart it if this fails.");
     api.on("GET /readyz", "readiness", ready)
         .public()
-        .description("Checks that the node is ready for requests. If it is not, the answer is 503 with the `reasons`.")
+        .description(
+            "Checks that the node is ready for requests. If it is not, the answer is 503 with the `reasons`. \
+             `serves_reads` is then true if only its disk is the cause.",
+        )
         .problems(&[Kind::NotReady]);
     api.on("GET /metrics", "metrics", metrics)
         .needs(Role::Read, Subject::Nothing)
@@ -44,7 +47,7 @@ async fn ready(req: ApiRequest) -> HandlerResult<Ready> {
     if matches!(req.caller, Caller::Anonymous(_)) && !reasons.is_empty() {
         reasons = vec!["this node is not ready, and `folkmoot status` on its host says why".to_owned()];
     }
-    readiness(reasons)?;
+    readiness(reasons).map_err(|problem| problem.with("serves_reads", req.node.serves_reads()))?;
     Ok(Ready { ready: true, reasons: Vec::new() })
 }
 

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use folkmoot_contract::{
-    FencingToken, Role, Vm, VmCondition, VmDisk, VmMigration, VmRun, VmRunRequest, VmSnapshot, VmStopRequest,
+    Role, Vm, VmCondition, VmDisk, VmFailover, VmMigration, VmRenewal, VmRun, VmRunRequest, VmSnapshot, VmStopRequest,
     VmStopped, VmSummary, Vms,
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::vms;
-use folkmoot_fleet::vms::{Migration, VmCaller, VmError, VmSpec, check_worker};
+use folkmoot_fleet::vms::{FailoverMode, Migration, VmCaller, VmError, VmSpec, check_worker};
 use folkmoot_node::{Grant, Receipt};
 
 use super::locks::left_ms;
@@ -54,7 +54,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .honours_key()
         .description("Creates a stopped VM.")
-        .problems_of(&[OF_WRITES, &[Kind::BadVm, Kind::PreconditionFailed, Kind::DoesNotFit]]);
+        .problems_of(&[OF_WRITES, OF_QUORUMS, &[Kind::BadVm, Kind::PreconditionFailed, Kind::DoesNotFit]]);
     api.on("POST /v1/vms/{id}/run", "runVm", run)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .description(
@@ -92,6 +92,13 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/vms/{id}/start", "startVm", start)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .description("Ends the order to stop, so that a standby starts the VM. Does not wait. A quorum decides.")
+        .problems_of(DECIDES);
+    api.on("PUT /v1/vms/{id}/failover", "setVmFailover", set_failover)
+        .needs(Role::Write, Subject::Item(vms::COLLECTION))
+        .description(
+            "Chooses `auto` or `manual` failover. A quorum decides. A supervisor follows at its next renewal, and the \
+             answer is `becoming_auto` until it has confirmed the end of `manual`.",
+        )
         .problems_of(DECIDES);
     api.on("POST /v1/vms/{id}/migrate", "migrateVm", migrate)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
@@ -142,20 +149,25 @@ async fn run(req: ApiRequest, request: VmRunRequest) -> HandlerResult<VmRun> {
     let run = vms.run_as(caller(supervisor), req.name(), &worker, lease, wait).await?;
     let (id, token) = (req.name().to_owned(), run.grant.token);
     req.undo_if_left(async move { _ = vms.stop_as(caller(supervisor), &id, &worker, token).await }).await?;
-    Ok(granted(run.grant))
+    Ok(granted((run.grant, FailoverMode::Auto)))
 }
 
 fn caller(is_supervisor: bool) -> VmCaller {
     if is_supervisor { VmCaller::Supervisor } else { VmCaller::Other }
 }
 
-fn granted(grant: Grant) -> VmRun {
-    VmRun { token: grant.token, worker: grant.holder, expires_in_ms: left_ms(grant.expires) }
+fn granted((grant, failover): (Grant, FailoverMode)) -> VmRun {
+    VmRun { token: grant.token, worker: grant.holder, expires_in_ms: left_ms(grant.expires), failover }
 }
 
-async fn renew(req: ApiRequest, FencingToken { token }: FencingToken) -> HandlerResult<VmRun> {
+async fn renew(req: ApiRequest, VmRenewal { token, failover }: VmRenewal) -> HandlerResult<VmRun> {
     req.wait_for_others().await?;
-    Ok(granted(req.node.vms().renew(req.name(), token).await?))
+    Ok(granted(req.node.vms().renew_following(req.name(), token, failover).await?))
+}
+
+async fn set_failover(req: ApiRequest, VmFailover { failover }: VmFailover) -> HandlerResult<VmFailover> {
+    req.wait_for_others().await?;
+    Ok(VmFailover { failover: req.node.vms().set_failover(req.name(), failover).await? })
 }
 
 async fn stop(req: ApiRequest, VmStopRequest { worker, token, supervisor }: VmStopRequest) -> HandlerResult<VmStopped> {
@@ -169,6 +181,7 @@ async fn heartbeat(req: ApiRequest, VmHeartbeat { worker, host }: VmHeartbeat) -
     check_worker(&worker).and(check_worker(&host))?;
     let vm = req.node.vms().status(req.name())?;
     note_contact(&req, &worker, Some(&host));
+    req.node.vms().stand_by(req.name(), &worker);
     Ok(vm)
 }
 
@@ -187,13 +200,6 @@ async fn start(req: ApiRequest) -> HandlerResult<Vm> {
 async fn migrate(req: ApiRequest, VmMigration { token, to }: VmMigration) -> HandlerResult<Migration> {
     req.wait_for_others().await?;
     check_worker(&to)?;
-    // A supervisor would stop the VM at once.
-    let vm = req.node.vms().get(req.name())?;
-    let is_supervised = vm.host.as_ref().is_some_and(|host| vm.supervised_on.contains(host));
-    if is_supervised && !req.node.workers().get(&to).is_ok_and(|worker| worker.alive) {
-        let advice = "check the name with `folkmoot worker ls`, and start a standby there; nothing was changed";
-        return Err(Problem::new(Kind::BadVm, format!("worker `{to}` is unknown or silent: {advice}")));
-    }
     Ok(req.node.vms().migrate(req.name(), token, &to).await?)
 }
 
@@ -218,6 +224,9 @@ impl From<VmError> for Problem {
             VmError::Runs { worker, token, .. } => {
                 let advice = "to wait until it is free or its lease has run out, use `--wait` (`wait_ms`)";
                 Self::new(Kind::Held, format!("{said}; {advice}")).with("holder", worker).with("token", token)
+            }
+            VmError::Manual { worker, token, .. } => {
+                Self::new(Kind::Held, said).with("holder", worker).with("token", token)
             }
             VmError::NotRunBy { .. } => Self::new(
                 Kind::NotHolder,

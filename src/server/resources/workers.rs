@@ -52,12 +52,14 @@ pub(crate) fn operations(api: &mut Operations) {
             "Registers a worker with its capacity and labels, or brings it back. It gets work unless it is drained. \
              It must send a heartbeat within 15 s.",
         )
-        .problems_of(WRITES);
+        .problems_of(WRITES)
+        .problems_of(super::capacity::PROBLEMS);
     api.on("PATCH /v1/workers/{id}", "updateWorker", update)
         .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
         .description("Changes the capacity and labels of a worker. This is not a heartbeat.")
-        .problems_of(WRITES);
+        .problems_of(WRITES)
+        .problems_of(super::capacity::PROBLEMS);
     api.on("DELETE /v1/workers/{id}", "leaveWorker", leave)
         .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
@@ -183,6 +185,7 @@ impl From<WorkerError> for Problem {
             }
             WorkerError::Address(error) => error.into(),
             WorkerError::Write(error) => error.into(),
+            WorkerError::Capacity(error) => error.into(),
             _ => Self::new(Kind::BadWorker, format!("{said}; nothing was changed")),
         }
     }

@@ -29,6 +29,8 @@ pub const NAME: &str = "lease-guard";
 pub const KILL_AGAIN: Duration = Duration::from_millis(50);
 /// This path names the running program, even after an upgrade has replaced its file.
 pub const PROGRAM: &str = "/proc/self/exe";
+/// The deadline of a command that has none.
+pub const NEVER: Duration = Duration::from_millis(u64::MAX);
 /// After the end of the command, a holder that works ends the guard within this time.
 const HOLDER_TIME: Duration = Duration::from_millis(500);
 
@@ -54,7 +56,7 @@ pub fn command(
 ) -> io::Result<(tokio::process::Command, Channel)> {
     adopt_orphans()?;
     let (channel, socket) = Channel::to_guard(stdin)?;
-    let stop_at_ms = stop_at.map_or(u64::MAX, |at| at.as_millis() as u64);
+    let stop_at_ms = stop_at.unwrap_or(NEVER).as_millis();
     let mut command = tokio::process::Command::new(PROGRAM);
     command.arg0(NAME).arg("guard").arg(format!("--stop-at-ms={stop_at_ms}"));
     command.arg(format!("--grace-ms={}", grace.as_millis())).stdin(socket);

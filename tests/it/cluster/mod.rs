@@ -3,6 +3,7 @@
 pub mod admission;
 pub mod ageing;
 pub mod decided;
+pub mod expiry;
 pub mod hosts;
 pub mod join;
 pub mod keys;

@@ -186,3 +186,23 @@ async fn a_restarted_node_reclaims_its_old_rights_and_keeps_its_placements() {
     assert_eq!(again["settled"], true, "a repeated request finds the settled placement");
     place(&node.http, "vms/8", 700).await.ok();
 }
+
+#[tokio::test]
+async fn listing_assigning_and_running_use_the_capacity_that_was_stated_last() {
+    let cluster = Cluster::start(1).await;
+    let cli = async |words: &str| cluster[0].cli(&Vec::from_iter(words.split(' '))).await;
+    let cpus = async || cluster[0].http.get("/v1/workers/ash").await.ok()["capacity"]["cpus"].clone();
+    cli("vm create six --cpus 6 --memory-mb 1").await.ok();
+    for (words, stated) in [("register ash --cpus 5", 5), ("capacity set ash cpus=4", 4), ("update ash --cpus 3", 3)] {
+        cli(&format!("worker {words}")).await.ok();
+        cli("worker heartbeat ash").await.ok();
+        assert_eq!(cpus().await, stated);
+        assert!(cli("worker assign --cpus 6").await.failed(4).contains("too small"));
+        cli("vm run six --worker ash").await.failed(5);
+    }
+    cli("worker register ash --cpus 8").await.ok();
+    cli("vm run six --worker ash").await.ok();
+    cli("worker capacity place ash job cpus=2").await.ok();
+    assert!(cli("worker assign --cpus 1").await.failed(4).contains("full"));
+    assert!(cli("worker capacity set oak cpu=4").await.stderr.contains("Did you mean `cpus`?"));
+}

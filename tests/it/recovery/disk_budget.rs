@@ -47,6 +47,9 @@ async fn old_history_yields_first_then_old_checkpoints_and_never_the_newest() {
     let put = async || node.http.put("notes/b", json!({})).await;
     eventually("a refused write", async || put().await.status, |status| *status == 507).await;
     assert!(put().await.refused(507, "storage-full").contains("has reached the setting `disk_budget`"));
+    node.cli(&["worker", "register", "ash"]).await.ok();
+    node.cli(&["worker", "drain", "ash"]).await.ok();
+    assert_eq!(node.http.get("/readyz").await.json()["serves_reads"], true);
     assert_eq!(node.http.metric_where("folkmoot_bottleneck", "disk").await, 1.0);
     node.cli(&["checkpoint", "verify", ids[2].as_str().unwrap()]).await.ok();
     fs::remove_file(dir.join("third")).unwrap();
@@ -72,4 +75,34 @@ async fn the_only_base_of_the_history_yields_to_writes() {
     eventually("less history", &bytes, |bytes| *bytes < 1 << 20).await;
     let put = async || node.http.put("notes/a", json!({})).await.status;
     eventually("an accepted write", put, |status| *status < 300).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn deleting_documents_at_the_budget_makes_room_again_while_a_member_is_off() {
+    for store in ["sled", "redb"] {
+        let mut cluster = Cluster::empty().await;
+        cluster.launch(cluster.next(store).with("--disk-budget=64MiB")).await;
+        cluster.add(store).await;
+        cluster.all_joined().await;
+        cluster[1].kill();
+        let http = cluster[0].http.clone();
+        let put = async |n: usize| {
+            let noise = String::from_iter((0..5_000).map(|_| format!("{:016x}", rand::random::<u64>())));
+            http.put(&format!("items/{n}"), json!({ "noise": noise })).await.status
+        };
+        let mut count = 0;
+        while put(count).await != 507 {
+            count += 1;
+        }
+        for n in 0..count {
+            http.ask("DELETE", &format!("/v1/docs/items/{n}"), &[], json!(null)).await.ok();
+        }
+        let dir = &cluster[0].launch.data_dir;
+        let bytes = async || files::below(dir).iter().flat_map(fs::metadata).map(|it| it.len()).sum::<u64>();
+        eventually("a small store", async || bytes().await < 48 << 20 && put(0).await < 300, |is_so| *is_so).await;
+        cluster[0].kill();
+        cluster.restart(0).await;
+        assert_eq!(http.list("items").await.len(), 1);
+    }
 }

@@ -53,6 +53,8 @@ pub struct Persistence {
     files: VecDeque<LogFile>,
     /// Covers the ops that this node wrote before this start.
     earlier: Clock,
+    /// True if the next flush keeps no log files for absent members.
+    needs_space: bool,
 }
 
 #[derive(Debug)]
@@ -132,6 +134,7 @@ impl Persistence {
             rows: log.rows,
             files: files.map(|(first, bytes)| LogFile { first, bytes, own_seq: 0 }).collect(),
             earlier: state.clock.iter().filter(|(slot, _)| state.replica_table.id(*slot).node == node).collect(),
+            needs_space: false,
         }
     }
 
@@ -175,6 +178,12 @@ impl Persistence {
     pub(in crate::engine) fn request_flush(&mut self) -> u64 {
         self.flush_due_ms = Some(0);
         self.next
+    }
+
+    /// Like [`Self::request_flush`], and the flush deletes the whole log.
+    pub(in crate::engine) fn request_space(&mut self) -> u64 {
+        self.needs_space = true;
+        self.request_flush()
     }
 
     /// Allows commits, after a restore has prepared the state.
@@ -248,6 +257,9 @@ impl Persistence {
     /// received the node's own batches in that file. So the node can still send these batches if its store gets
     /// damaged.
     fn forget_log_files(&mut self, stable: &Clock, cx: &Context<'_>) -> u64 {
+        if std::mem::take(&mut self.needs_space) {
+            self.files.clear();
+        }
         let mut bytes = self.log_bytes();
         while let Some(file) = self.files.front() {
             let is_stable = stable.covers_all(&self.earlier) && stable.get(cx.own.slot) >= file.own_seq;

@@ -166,7 +166,8 @@ fn send_live(
     let mut sent = 0;
     for peer in to {
         let shed = config.hooks.rare();
-        if let Some(link) = peers.link_mut(peer).filter(|link| link.established && !link.lagging && !shed) {
+        let link = peers.link_mut(peer).filter(|link| link.established && !link.lagging && !link.is_held_back);
+        if let Some(link) = link.filter(|_| !shed) {
             link.sent(last, message.len());
             if prompt {
                 link.probing.expect_answer();

@@ -9,7 +9,7 @@ use super::detector::Liveness;
 use super::membership::Context;
 use super::{Membership, MembershipView};
 use crate::clock::{NodeId, ReplicaId};
-use crate::engine::Now;
+use crate::engine::{Event, Now};
 
 /// For each member, the start that is at work, and the last start that has stopped to be.
 #[derive(Debug, Default)]
@@ -50,27 +50,36 @@ impl MembershipView<'_> {
         members.is_gate_open() && members.outdated().all(|node| !self.is_reached(&node))
     }
 
-    /// True also if only the link from this node is broken. The member's writes then arrive through other nodes.
-    fn is_reached(&self, node: &NodeId) -> bool {
+    /// True if this node or a voter reaches the member, even if the link from this node is broken.
+    /// The member's writes then arrive through other nodes.
+    pub fn is_reached(&self, node: &NodeId) -> bool {
         self.liveness(node) != Liveness::Down || self.voters_reach(node) == Some(true)
     }
 
-    fn at_work(&self, node: &NodeId) -> Option<ReplicaId> {
-        let Membership { members, cannot_write, overviews, .. } = self.membership;
-        if *node == self.own.id.node {
-            return Some(self.own.id).filter(|_| !cannot_write);
-        }
-        let member = members.get(node).filter(|member| !member.left && self.is_reached(node))?;
+    /// True if the member has reported that it refuses writes. What it wrote last may be outdated.
+    pub fn cannot_write(&self, node: &NodeId) -> bool {
         match self.peers.get(node).filter(|peer| peer.liveness != Liveness::Down) {
-            Some(peer) => peer.replica.filter(|_| !peer.cannot_write),
-            None => member.replica.filter(|_| !overviews.is_unwritable(node)),
+            _ if *node == self.own.id.node => self.membership.cannot_write,
+            Some(peer) => peer.cannot_write,
+            None => self.membership.overviews.is_unwritable(node),
         }
+    }
+
+    fn at_work(&self, node: &NodeId) -> Option<ReplicaId> {
+        let replica = match self.peers.get(node).filter(|peer| peer.liveness != Liveness::Down) {
+            _ if *node == self.own.id.node => Some(self.own.id),
+            _ if !self.members().is_present(node) || !self.is_reached(node) => None,
+            Some(peer) => peer.replica,
+            None => self.members().get(node)?.replica,
+        };
+        replica.filter(|_| !self.cannot_write(node))
     }
 }
 
 impl Membership {
     /// Notes which of these members have stopped to be at work.
-    pub(super) fn update_shifts(&mut self, nodes: &[NodeId], cx: &Context<'_>) {
+    pub(super) fn update_shifts(&mut self, nodes: &[NodeId], cx: &mut Context<'_>) {
+        let mut has_changed = false;
         for node in nodes {
             let (view, before) = (self.view(cx), self.shifts.0.get(node).and_then(|shift| shift.current));
             let current = view.at_work(node);
@@ -82,6 +91,10 @@ impl Membership {
             let end_ms = lost.map_or(cx.now.mono_ms(), |peer| peer.seen_ms(cx.now));
             let shift = self.shifts.0.entry(*node).or_default();
             *shift = Shift { current, ended: before.map(|before| (before, end_ms)).or(shift.ended) };
+            has_changed = true;
+        }
+        if has_changed {
+            cx.out.emit(Event::AtWork);
         }
     }
 }

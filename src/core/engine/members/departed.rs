@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::member::{ABSENT_MS, EXPIRE_AFTER_MS};
 use super::{MembershipView, gate, member};
 use crate::clock::NodeId;
 use crate::document::{Address, Document, Edit, Write};
@@ -13,7 +14,8 @@ use crate::engine::Now;
 /// The time for which the document of a departed member stays whole, in ms.
 pub const WHOLE_MS: u64 = 30 * 24 * 3_600_000;
 /// The fields that only a running member needs. It writes them again if it returns.
-const DROPPED: [&str; 7] = ["acceptor", "addresses", "api", gate::LEVEL, "region", "replica", "software"];
+const DROPPED: [&str; 9] =
+    [ABSENT_MS, "acceptor", "addresses", "api", EXPIRE_AFTER_MS, gate::LEVEL, "region", "replica", "software"];
 /// The number of documents in one write.
 const REDUCED_AT_ONCE: usize = 64;
 

@@ -72,7 +72,7 @@ impl<'a> MembershipView<'a> {
         let known = self.membership.members.get(member).ok_or(NotLost::NoSuchMember(*member))?;
         match self.liveness(member) {
             _ if *member == self.own.id.node => return Err(NotLost::Itself),
-            _ if known.left => return Err(NotLost::Gone(*member)),
+            _ if known.left && !known.has_expired() => return Err(NotLost::Gone(*member)),
             Liveness::Alive => return Err(NotLost::Alive(*member)),
             Liveness::Suspect | Liveness::Down => {}
         }

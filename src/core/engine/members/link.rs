@@ -73,7 +73,7 @@ impl Membership {
         (record.voters, record.reported_own, record.cannot_write) = (0, (0, 0), false);
         record.evidence_of_us = hello.evidence;
         let again = record.link.as_mut().is_some_and(|link| {
-            link.founding = hello.founding;
+            (link.founding, link.is_held_back) = (hello.founding, self.members.has_expired(&peer));
             std::mem::replace(&mut link.greeted, true)
         });
         match (self.cluster(), hello.cluster) {
@@ -121,6 +121,9 @@ impl Membership {
     pub fn update_liveness(&mut self, cx: &mut Context<'_>) -> Vec<NodeId> {
         let mut changes = Vec::new();
         for (id, peer) in cx.peers.iter_mut() {
+            if let Some(link) = peer.link.as_mut().filter(|link| link.is_held_back) {
+                link.is_held_back = self.members.has_expired(id);
+            }
             let liveness = peer.liveness_at(cx.now.mono_ms());
             if liveness != peer.liveness {
                 peer.liveness = liveness;

@@ -7,11 +7,13 @@ use serde_json::{Map, Value as Json, json};
 
 use super::departed::Departures;
 use super::detector::Liveness;
+use super::eviction::departure;
+use super::expiry::Expiry;
 use super::gate::{self, FEATURE_LEVEL, Gate};
 use super::{Membership, MembershipView};
-use crate::clock::{NodeId, ReplicaId};
+use crate::clock::{Dot, HybridTime, NodeId, ReplicaId};
 use crate::document::view::DocumentView;
-use crate::document::{Address, AddressError, Document, builtin};
+use crate::document::{Address, AddressError, Document, Edit, builtin};
 use crate::engine::Config;
 use crate::engine::audit::FIELD;
 use crate::engine::consensus::StoreId;
@@ -20,6 +22,39 @@ use crate::history::audit::Anchor;
 
 /// The collection with one document for each member.
 pub const COLLECTION: &str = "members";
+/// The field with [`Member::absent_ms`].
+pub(super) const ABSENT_MS: &str = "absent_ms";
+/// The field with [`Expiry::after_ms`], unless that is the default.
+pub(super) const EXPIRE_AFTER_MS: &str = "expire_after_ms";
+const EPHEMERAL: &str = "ephemeral";
+const DEPARTURE: &str = "departure";
+
+/// The way in which a member has left.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Departure {
+    /// It was evicted, or its cluster was restored. Version 0.2 records no other way.
+    #[default]
+    Lost,
+    /// It has left by itself.
+    Resigned,
+    /// See [`expiry`](super::expiry).
+    Expired,
+}
+
+impl Departure {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Lost => "lost",
+            Self::Resigned => "resigned",
+            Self::Expired => "expired",
+        }
+    }
+
+    /// The edits of the member's document.
+    pub fn edits(self) -> Vec<Edit> {
+        vec![departure(), Edit::Set { field: DEPARTURE.into(), value: self.name().into() }]
+    }
+}
 
 /// A member, as its document describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -28,6 +63,12 @@ pub struct Member {
     pub name: String,
     /// True if the node is no longer a member.
     pub left: bool,
+    /// The way in which it has left. It has no meaning unless `left` is true.
+    pub departure: Departure,
+    /// When it expires.
+    pub expiry: Expiry,
+    /// For how long the voters had not reached it when they last recorded that, in ms.
+    pub absent_ms: u64,
     /// The multiaddresses that the node listens on.
     pub addresses: Vec<String>,
     /// The address of its HTTP API.
@@ -52,6 +93,13 @@ pub struct Member {
 pub struct Members {
     all: BTreeMap<NodeId, Member>,
     present: BTreeSet<NodeId>,
+    /// The members that have expired, each with the write that says so.
+    expired: BTreeMap<NodeId, (HybridTime, Dot)>,
+    /// The newest of these writes.
+    latest_expiry: Option<(HybridTime, Dot)>,
+    /// The time of the newest one about a member that is not ephemeral.
+    latest_lasting_expiry: Option<HybridTime>,
+    departure_count: u64,
     pub(super) departures: Departures,
     pub(super) gate: Gate,
 }
@@ -90,6 +138,52 @@ impl Members {
         self.present.contains(node)
     }
 
+    /// True if the member has expired, and has not returned.
+    pub fn has_expired(&self, node: &NodeId) -> bool {
+        self.expired.contains_key(node)
+    }
+
+    /// True if the node is or was an ephemeral member.
+    pub fn is_ephemeral(&self, node: &NodeId) -> bool {
+        self.all.get(node).is_some_and(|member| member.expiry.is_ephemeral)
+    }
+
+    /// True if the member has left, and a later host with its name is another host. Only a host that replaces a lost
+    /// one takes over its instances and its drain.
+    pub fn has_no_heir(&self, node: &NodeId) -> bool {
+        self.all.get(node).is_some_and(|it| it.left && (it.expiry.is_ephemeral || it.departure == Departure::Resigned))
+    }
+
+    /// A write that no expired member has, unless it has caught up since, and its time.
+    pub fn latest_expiry(&self) -> Option<(HybridTime, Dot)> {
+        self.latest_expiry
+    }
+
+    /// A member that has expired, and is not ephemeral, may know the writes up to this time.
+    pub fn latest_lasting_expiry(&self) -> Option<HybridTime> {
+        self.latest_lasting_expiry
+    }
+
+    /// Rises each time that this process learns of a departure.
+    pub fn departure_count(&self) -> u64 {
+        self.departure_count
+    }
+
+    fn note_expiry(&mut self, node: NodeId, document: Option<&Document>) {
+        let entries = document.into_iter().flat_map(|it| it.cells_of(DEPARTURE)).flat_map(|cell| cell.valued());
+        let Some(write) = entries.map(|entry| (entry.at, entry.dot)).max_by_key(|(at, _)| *at) else {
+            if self.expired.remove(&node).is_some() {
+                let lasting = self.expired.iter().filter(|(node, _)| !self.is_ephemeral(node));
+                self.latest_lasting_expiry = lasting.map(|(_, (at, _))| *at).max();
+                self.latest_expiry = self.expired.values().copied().max_by_key(|(at, _)| *at);
+            }
+            return;
+        };
+        self.expired.insert(node, write);
+        self.latest_expiry = self.latest_expiry.filter(|(at, _)| *at > write.0).or(Some(write));
+        self.latest_lasting_expiry = self.latest_lasting_expiry.max((!self.is_ephemeral(&node)).then_some(write.0));
+    }
+
     /// True if this node is the leader, which means that it sees no live member with a lower id. Each side of a
     /// partition has its own leader.
     pub(in crate::engine) fn leads(&self, own: &NodeId, liveness: impl Fn(&NodeId) -> Liveness) -> bool {
@@ -97,6 +191,8 @@ impl Members {
     }
 
     pub(super) fn set(&mut self, node: NodeId, member: Option<Member>) {
+        let has_left = |member: Option<&Member>| member.is_some_and(|member| member.left);
+        self.departure_count += u64::from(has_left(member.as_ref()) && !has_left(self.all.get(&node)));
         match &member {
             Some(member) if !member.left => self.present.insert(node),
             _ => self.present.remove(&node),
@@ -109,14 +205,25 @@ impl Members {
 }
 
 impl Member {
+    /// True if it has expired, and has not returned.
+    pub fn has_expired(&self) -> bool {
+        self.left && self.departure == Departure::Expired
+    }
+
     pub(in crate::engine) fn from_view(view: &DocumentView) -> Self {
         let text = |field: &str| view.fields.get(field).and_then(Json::as_str).unwrap_or_default().to_owned();
         let number = |field: &str| view.fields.get(field).and_then(Json::as_u64).unwrap_or_default();
         let addresses = view.fields.get("addresses").and_then(Json::as_array);
         let addresses = addresses.into_iter().flatten().filter_map(|a| a.as_str().map(str::to_owned)).collect();
+        let after_ms = view.fields.get(EXPIRE_AFTER_MS).and_then(Json::as_u64).unwrap_or(Expiry::LASTING.after_ms);
+        let departure = [Departure::Resigned, Departure::Expired].into_iter().find(|it| it.name() == text(DEPARTURE));
         Self {
             name: text("name"),
-            left: text("status") == "left",
+            // A start writes the status too. But the member stays expired until it has seen that, and so has caught up.
+            left: text("status") == "left" || departure == Some(Departure::Expired) && number(gate::LEVEL) > 0,
+            departure: departure.unwrap_or_default(),
+            expiry: Expiry { after_ms, is_ephemeral: view.fields.get(EPHEMERAL) == Some(&Json::Bool(true)) },
+            absent_ms: number(ABSENT_MS),
             addresses,
             api: text("api"),
             region: text("region"),
@@ -130,12 +237,12 @@ impl Member {
 }
 
 impl Loaded {
-    /// True if this node has left its cluster, according to its store.
+    /// True if this node has left its cluster, according to its store. A member that has expired just returns.
     pub fn has_left(&self, node: &NodeId) -> bool {
         let document = self.state.document(&format!("{COLLECTION}/{node}"));
         let schema = builtin(COLLECTION).cloned().unwrap_or_default();
         let view = document.and_then(|document| DocumentView::of(document, &schema, &self.state.replica_table));
-        view.is_some_and(|view| Member::from_view(&view).left)
+        view.map(|view| Member::from_view(&view)).is_some_and(|member| member.left && !member.has_expired())
     }
 }
 
@@ -161,6 +268,9 @@ impl<'a> MembershipView<'a> {
         if !self.config.region.is_empty() {
             fields.insert("region".into(), json!(self.config.region));
         }
+        let Expiry { after_ms, is_ephemeral } = self.config.expiry;
+        fields.extend((after_ms != Expiry::LASTING.after_ms).then(|| (EXPIRE_AFTER_MS.into(), json!(after_ms))));
+        fields.extend(is_ephemeral.then(|| (EPHEMERAL.into(), json!(true))));
         if !self.config.hooks.is_version_0_2() {
             fields.insert(gate::LEVEL.into(), json!(FEATURE_LEVEL));
         }
@@ -171,6 +281,11 @@ impl<'a> MembershipView<'a> {
             fields.insert(FIELD.into(), json!(anchor.to_hex()));
         }
         fields
+    }
+
+    /// How often this process has learned that its node had expired.
+    pub fn own_expiries(&self) -> u64 {
+        self.membership.own_expiries
     }
 
     /// True if the replica ran on this host before. Such a replica belongs to an earlier start of this node, or to a
@@ -185,7 +300,14 @@ impl<'a> MembershipView<'a> {
 
 impl Membership {
     /// Follows a change of a member's document. `member` is what `document` now says.
-    pub fn set_member(&mut self, node: NodeId, member: Option<Member>, document: Option<&Document>, config: &Config) {
+    pub fn set_member(
+        &mut self,
+        node: NodeId,
+        member: Option<Member>,
+        document: Option<&Document>,
+        own: &NodeId,
+        config: &Config,
+    ) {
         let place = |member: Option<&Member>| member.map(|member| (member.left, member.region.clone()));
         if place(self.members.get(&node)) != place(member.as_ref()) {
             (self.tree_due, self.unreachable_for) = (true, None);
@@ -199,7 +321,14 @@ impl Membership {
             self.open_gate(config);
         }
         self.members.departures.note(node, document.filter(|_| member.as_ref().is_some_and(|member| member.left)));
+        let has_expired = member.as_ref().is_some_and(Member::has_expired);
+        self.own_expiries += u64::from(node == *own && has_expired && !self.members.has_expired(own));
+        match member.as_ref().is_some_and(|member| !member.left && member.absent_ms > 0) {
+            true => self.absences.recorded.insert(node),
+            false => self.absences.recorded.remove(&node),
+        };
         self.members.set(node, member);
+        self.members.note_expiry(node, document.filter(|_| has_expired));
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::at_work::Shifts;
+use super::expiry::Absences;
 use super::freshness::Freshness;
 use super::has_data::DataFlag;
 use super::host_metrics::Hosts;
@@ -44,6 +45,8 @@ pub(in crate::engine) struct Membership {
     pub(super) prober: Prober,
     pub(super) hosts: Hosts,
     pub(super) shifts: Shifts,
+    pub(super) absences: Absences,
+    pub(super) own_expiries: u64,
     pub(super) unreachable: Vec<NodeId>,
     /// The version of the voters with which `unreachable` was computed, and whether this node voted. `None` after a
     /// change of the members or of their overviews.
@@ -104,6 +107,8 @@ impl Membership {
             prober: Prober::default(),
             hosts: Hosts::default(),
             shifts: Shifts::default(),
+            absences: Absences::default(),
+            own_expiries: 0,
             unreachable: Vec::new(),
             unreachable_for: None,
             changed: BTreeSet::new(),

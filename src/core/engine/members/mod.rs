@@ -17,6 +17,7 @@
 //! | [`probes`], [`detector`] | which links get a heartbeat; failure detection |
 //! | [`host_metrics`] | the measurements of hosts, which are no documents |
 //! | [`eviction`] | removal of a lost member, by a quorum |
+//! | [`expiry`] | removal of a member that has been absent for long |
 //! | [`departed`] | what remains of a member that has left |
 //! | [`fence`] | replicas whose writes a quorum has stopped |
 
@@ -25,6 +26,7 @@ mod copies;
 pub mod departed;
 pub mod detector;
 pub mod eviction;
+pub mod expiry;
 pub mod fence;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod freshness;

@@ -89,7 +89,7 @@ impl<'a> MembershipView<'a> {
     }
 
     /// True if any voter reaches the member. `None` if this node hears from no voter, or if `node` is not a member.
-    pub(super) fn voters_reach(&self, node: &NodeId) -> Option<bool> {
+    pub(in crate::engine) fn voters_reach(&self, node: &NodeId) -> Option<bool> {
         self.membership
             .members
             .get(node)

@@ -302,6 +302,8 @@ pub struct Link {
     window_bytes_max: usize,
     /// True if too many sent bytes are unacknowledged. The peer gets no live batches until it has caught up.
     pub lagging: bool,
+    /// True while the peer counts as [expired](super::expiry). It gets no live batches either.
+    pub is_held_back: bool,
     /// Until this time in ms, data of the peer counts as waiting for the link.
     pub backlog_until_ms: u64,
 }
@@ -336,6 +338,7 @@ impl Link {
             window: VecDeque::new(),
             window_bytes: 0,
             lagging: false,
+            is_held_back: false,
             backlog_until_ms: 0,
         }
     }

@@ -65,6 +65,9 @@ pub(super) struct Away {
     pub replica: Option<ReplicaId>,
     /// The clock of this node when it marked the member as down.
     pub clock: Clock,
+    /// False while the voters of a large cluster have reached the member all the time. Its link then has probably
+    /// ended because the two nodes had different views of the tree.
+    pub is_confirmed: bool,
     /// The changes that were found when the member was back briefly.
     pub changed: Changed,
 }
@@ -130,7 +133,7 @@ impl Cuts {
     /// Records that a member is away. If its last absence is not reported yet, both absences count as one.
     pub(super) fn lose(&mut self, node: NodeId, mut away: Away) {
         if let Some(back) = self.back.remove(&node) {
-            (away.since_ms, away.changed) = (back.since_ms, back.changed);
+            (away.since_ms, away.changed, away.is_confirmed) = (back.since_ms, back.changed, true);
         }
         self.away.entry(node).or_insert(away);
     }
@@ -199,7 +202,8 @@ mod tests {
         assert!(!cuts.is_due(true, 5_000 + SETTLE_MS - 1));
         assert!(cuts.is_due(true, 5_000 + SETTLE_MS));
         assert!(!cuts.is_due(false, 5_000 + SETTLE_MS), "the search for conflicts is not finished");
-        cuts.lose(NODE, Away { since_ms: 5_500, replica: None, clock: Clock::new(), changed: Changed::default() });
+        let (clock, changed) = Default::default();
+        cuts.lose(NODE, Away { since_ms: 5_500, replica: None, clock, is_confirmed: true, changed });
         assert!(!cuts.is_due(true, u64::MAX), "the member left again");
         assert_eq!(cuts.away[&NODE].since_ms, 1_000, "one long partition");
     }

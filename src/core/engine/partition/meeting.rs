@@ -34,6 +34,7 @@ impl Cuts {
             since_ms,
             replica: record.replica,
             clock: cx.documents.state.clock.clone(),
+            is_confirmed: is_cut_off(&peer, cx),
             changed: Changed::default(),
         };
         if self.is_empty() {
@@ -48,7 +49,9 @@ impl Cuts {
         let is_quiet = |peer: &NodeId| cx.membership.peers.get(peer).is_some_and(|record| record.is_quiet());
         for peer in cx.membership.wanted_links().into_iter().filter(is_quiet) {
             self.on_lost(peer, cx);
-            self.away.entry(peer).and_modify(|away| away.since_ms = away.since_ms.min(since_ms));
+            if let Some(away) = self.away.get_mut(&peer) {
+                (away.since_ms, away.is_confirmed) = (away.since_ms.min(since_ms), true);
+            }
         }
     }
 
@@ -58,7 +61,9 @@ impl Cuts {
             return;
         }
         self.back.entry(peer).and_modify(|back| back.kept_link &= !contact);
-        if self.away.contains_key(&peer) {
+        if self.away.get(&peer).is_some_and(|away| !away.is_confirmed) {
+            self.away.remove(&peer);
+        } else if self.away.contains_key(&peer) {
             self.on_back(peer, contact, cx);
         } else if let Some((back, record)) = self.back.get_mut(&peer).zip(cx.membership.peers.get(&peer))
             && !back.has_arrived
@@ -124,6 +129,11 @@ impl Cuts {
             back.changed.there.extend(learned.into_iter().take(room));
         }
     }
+}
+
+/// See [`Away::is_confirmed`].
+pub(super) fn is_cut_off(node: &NodeId, cx: &Context<'_>) -> bool {
+    !cx.membership.in_tree() || cx.membership.voters_reach(node) != Some(true)
 }
 
 fn changed_between(low: &Clock, high: &Clock, cx: &Context<'_>) -> Vec<Arc<str>> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::cuts::{AGAIN_MS, Back, Changed, Found, Names};
-use super::meeting::lock_tokens;
+use super::meeting::{is_cut_off, lock_tokens};
 use super::observation::{self, ConflictRef, Lost, MEMBERS_MAX, Moved, NAMES_MAX, Observation};
 use super::{COLLECTION, Context, Cuts, FIELD};
 use crate::clock::NodeId;
@@ -32,6 +32,7 @@ impl Cuts {
         // A member that left or was evicted does not come back. Neither does a former neighbour that runs again.
         self.away
             .retain(|node, _| cx.membership.members().is_present(node) && !cx.membership.is_reached_elsewhere(node));
+        self.away.iter_mut().for_each(|(node, away)| away.is_confirmed = away.is_confirmed || is_cut_off(node, cx));
         self.find_remote_changes(cx);
         // If a member has no changes, it was only down or paused. Do not report this as a partition: each of its peers
         // would write a report. Wait a moment, because the first heartbeats after a pause are old.

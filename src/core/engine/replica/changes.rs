@@ -115,7 +115,7 @@ impl Replica {
         let before = self.membership.members().get(&node);
         let is_voter = self.consensus.votes_here();
         self.audit.record_member(&node, before, member.as_ref(), is_voter, &mut lend!(audit, self, now));
-        self.membership.set_member(node, member, self.state.document(name), &self.config);
+        self.membership.set_member(node, member, self.state.document(name), &self.own.id.node, &self.config);
         self.audit.hold_anchor(&node, &mut lend!(audit, self, now));
     }
 

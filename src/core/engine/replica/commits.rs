@@ -28,6 +28,18 @@ impl Replica {
         commit
     }
 
+    /// Like [`Replica::flush_store`], and frees the log files that the node keeps for absent members. With
+    /// `drops_records`, it also drops the removal records: a member that lacks them then compares its whole state.
+    pub fn free_space(&mut self, drops_records: bool, now: Now) -> u64 {
+        if drops_records && self.state.counts().removal_records > 0 {
+            self.state.raise_floor(self.disk.durable());
+            self.out.commit.touch();
+        }
+        let commit = self.disk.request_space();
+        self.settle(now);
+        commit
+    }
+
     /// Starts a commit if there are changes and the disk is ready for them.
     pub(super) fn persist_if_due(&mut self, now: Now) {
         if !self.disk.is_commit_due(self.consensus.has_waiting_answers(), &mut lend!(disk, self, now)) {

@@ -320,6 +320,7 @@ impl Replica {
         lend!(ops, self, now).flush_group();
         self.membership.update_links(&mut lend!(members, self, now));
         self.update_liveness(now);
+        self.membership.count_absences(&lend!(members, self, now));
         let voters = self.consensus.version_to_report(self.disk.durable());
         let due = self.membership.due_heartbeats(voters, &mut lend!(members, self, now));
         self.send_heartbeats(&due, Beat::Probe, now);

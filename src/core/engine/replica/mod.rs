@@ -44,9 +44,9 @@ use super::indexes::Indexes;
 use super::inheritance::Inheritance;
 use super::keys::Keys;
 use super::limits::HEARTBEAT_MS;
-use super::members::Membership;
 use super::members::fence::Fences;
 use super::members::peer::Peers;
+use super::members::{Membership, member};
 use super::outbox::{Outbox, Tally};
 use super::partition::Cuts;
 use super::past::ClockReports;
@@ -56,7 +56,7 @@ use super::state::State;
 use super::sync::Synchronizer;
 use super::write::LocalWrites;
 use super::{Config, Incident, Input, Loaded, Mutant, Now, Output};
-use crate::clock::{ClusterId, HybridClock, ReplicaId, Slot};
+use crate::clock::{ClusterId, HybridClock, NodeId, ReplicaId, Slot};
 
 pub(super) use lend::lend;
 
@@ -68,6 +68,8 @@ pub struct Replica {
     own: Identity,
     pub(crate) state: State,
     hybrid: HybridClock,
+    /// The wall time of the previous start of this node, in ms. 0 if it is unknown.
+    previous_start_ms: u64,
     arrivals: Arrivals,
     pub(super) out: Outbox,
     pub(super) peers: Peers,
@@ -114,6 +116,7 @@ impl Replica {
         let own = Identity { id, slot, keys, started_ms: now.wall_ms };
         let mut replica = Self {
             hybrid,
+            previous_start_ms: previous_start_ms(&state, id.node),
             arrivals: Arrivals::new(config.hooks.clone()),
             out: Outbox::new(&config.limits),
             peers: Peers::default(),
@@ -247,6 +250,13 @@ impl Replica {
         &self.hybrid
     }
 
+    /// How far the host's clock is behind this node's writes, also those of its previous start, in ms. `None` if the
+    /// difference is within the allowed skew.
+    pub fn clock_behind_ms(&self, now: Now) -> Option<u64> {
+        let since_start = self.previous_start_ms.saturating_sub(now.wall_ms);
+        self.hybrid.behind_ms(now.wall_ms).max(Some(since_start).filter(|ms| *ms > self.config.max_clock_skew_ms))
+    }
+
     /// The ages of ops, as this node measures them.
     pub fn arrivals(&self) -> &Arrivals {
         &self.arrivals
@@ -315,4 +325,11 @@ impl Replica {
             self.out.push(Output::Schedule { at_us });
         }
     }
+}
+
+/// Each start writes its replica into the member's document. A raised timestamp says nothing about the host's clock.
+fn previous_start_ms(state: &State, node: NodeId) -> u64 {
+    let cells = state.document(&member::name(node)).into_iter().flat_map(|document| document.cells_of("replica"));
+    let stamps = cells.flat_map(|cell| cell.valued()).map(|entry| entry.at);
+    stamps.filter(|at| !at.is_raised()).map(|at| at.ms()).max().unwrap_or(0)
 }

@@ -1,5 +1,5 @@
 //! The writes that a node makes by itself on a tick. They record escalations, results of votes, audit anchors, the
-//! acceptor's store id, the opening of the gate, and reports of partitions.
+//! acceptor's store id, the opening of the gate, absent members, and reports of partitions.
 
 use std::sync::Arc;
 
@@ -7,7 +7,8 @@ use super::lend;
 use crate::clock::{ClusterId, NodeId};
 use crate::document::{Edit, Write};
 use crate::engine::conflicts::escalation;
-use crate::engine::members::eviction::departure;
+use crate::engine::members::expiry::{self, Absence};
+use crate::engine::members::member::Departure;
 use crate::engine::members::{departed, gate, member};
 use crate::engine::partition::documents_of_report;
 use crate::engine::write::WriteError;
@@ -24,6 +25,8 @@ pub enum OwnWrite {
     Store,
     /// Records that the gate is open.
     Gate,
+    /// Records for how long these members have been absent, or lets them expire.
+    Absences(Vec<(NodeId, Absence)>),
     /// Reduces the documents of these departed members.
     Departed(Vec<NodeId>),
     /// Writes the partition report with this id.
@@ -40,7 +43,8 @@ impl Replica {
     /// Records that this node leaves permanently, so that nobody waits for it.
     pub fn announce_leaving(&mut self, now: Now) -> Result<Option<u64>, WriteError> {
         let address = member::address(self.own.id.node)?;
-        self.write(&[(address, Write::Edits(vec![departure()]))], Awaited::Members, now).map(|written| written.seq)
+        let farewell = [(address, Write::Edits(Departure::Resigned.edits()))];
+        self.write(&farewell, Awaited::Members, now).map(|written| written.seq)
     }
 
     /// Creates a cluster while the node is running. Does nothing if the node already has a cluster.
@@ -68,6 +72,7 @@ impl Replica {
         due.extend(published_store.filter(|store| *store != self.consensus.store()).map(|_| OwnWrite::Store));
         due.extend(membership.is_gate_record_due(now).then_some(OwnWrite::Gate));
         due.extend(self.cuts.observation_due(&lend!(cuts, self, now)).map(OwnWrite::Observation));
+        due.extend(Some(membership.absences_due(now)).filter(|due| !due.is_empty()).map(OwnWrite::Absences));
         due.extend(membership.departures_due(now).map(OwnWrite::Departed));
         due
     }
@@ -102,6 +107,12 @@ impl Replica {
                 write(self, edit_self(set));
             }
             OwnWrite::Gate => _ = write(self, edit_self(gate::opening())),
+            OwnWrite::Absences(due) => {
+                let (writes, any_stays) = expiry::plan(due, self.membership(), self.documents());
+                if !write(self, writes) || any_stays {
+                    self.membership.delay_absences(now);
+                }
+            }
             OwnWrite::Departed(nodes) => _ = write(self, departed::reduction(nodes)),
             OwnWrite::Observation(id) => {
                 let Some(writes) = self.cuts.report(id, &lend!(cuts, self, now)) else { return };
@@ -117,6 +128,7 @@ impl Replica {
         match own {
             OwnWrite::Escalations(conflicts) => conflicts.iter().map(note).collect(),
             OwnWrite::Anchor | OwnWrite::Store | OwnWrite::Gate => vec![member::name(self.own.id.node)],
+            OwnWrite::Absences(due) => due.iter().map(|(node, _)| member::name(*node)).collect(),
             OwnWrite::Departed(nodes) => nodes.iter().copied().map(member::name).collect(),
             OwnWrite::Vote(id) => {
                 let document = self.conflicts.get(id).map(|conflict| conflict.document.clone());

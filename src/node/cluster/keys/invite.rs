@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::{ClusterKey, Invitation, MemberKey};
-use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_fleet::alerts::Condition;
 
@@ -30,7 +29,7 @@ impl Keys {
     pub fn invite(&self) -> Result<JoinString, KeysError> {
         let key = self.keeper.ring.read().current.clone().ok_or(KeysError::NoKey)?;
         let replica = self.node.inner.replica.read();
-        if self.is_locked_out(&replica) {
+        if self.node.inner.is_locked_out() {
             return Err(KeysError::LockedOut);
         }
         let cluster = replica.cluster().ok_or(KeysError::NoCluster)?;
@@ -67,8 +66,17 @@ impl Keys {
         Ok(ClusterKey { number: own.number, fingerprint: own.fingerprint(), members: members.collect() })
     }
 
-    pub(crate) fn condition(&self, replica: &Replica) -> Option<Condition> {
-        self.is_locked_out(replica).then(|| Condition::new("key_rotated", ROTATED))
+    pub(crate) fn condition(&self) -> Option<Condition> {
+        self.node.inner.is_locked_out().then(|| Condition::new("key_rotated", ROTATED))
+    }
+
+    pub(crate) fn old_key_condition(&self) -> Option<Condition> {
+        let host = self.node.inner.effects.net.as_ref()?.host_with_old_key()?;
+        let text = format!(
+            "a node at {host} has an old cluster key: it has missed a rotation, was evicted, or belongs to the cluster \
+             that this one was restored from. Its clients can read old data. Stop it, or let it join again"
+        );
+        Some(Condition::new("old_key", text))
     }
 }
 

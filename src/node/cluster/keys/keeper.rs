@@ -66,7 +66,7 @@ pub(crate) async fn keep(keys: Keys) {
             tracing::error!(%error, "this node tries again. Until then, it can miss a rotation of the cluster key");
         }
         keys.send_keys();
-        let is_locked_out = keys.is_locked_out(&node.inner.replica.read());
+        let is_locked_out = node.inner.is_locked_out();
         if is_locked_out && !was_locked_out {
             tracing::error!("{ROTATED}");
         }
@@ -123,13 +123,6 @@ impl Keys {
             // A send fails only if the link ends. The next link starts from the beginning.
             let _ = net.send(peer, link, message.encode());
         }
-    }
-
-    /// True if this node missed a rotation. Anybody with an old key can forge the notice. So this node believes the
-    /// notice only while it cannot reach some members.
-    pub(crate) fn is_locked_out(&self, replica: &Replica) -> bool {
-        let misses_members = replica.cluster().is_none() || !replica.membership().unreachable().is_empty();
-        misses_members && self.node.inner.effects.net.as_ref().is_some_and(|net| net.is_key_retired())
     }
 }
 

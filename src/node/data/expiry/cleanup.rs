@@ -95,16 +95,18 @@ impl Cleanup {
             let Some(old) = self.old(replica) else { return Step::default() };
             let marked = replica.state().marked_from(self.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
             Step::over(marked, |_, document: &Document| {
-                marks(document).all(|mark| old.covers(mark.dot)) && !self.may_be_renewed(document)
+                marks(document).all(|mark| old.covers(mark.dot)) && !self.may_be_renewed(replica, document)
             })
         };
         self.after = sweep_step(node, select, Replica::clean_up_expired);
     }
 
-    /// True if a member that is away may know the document.
-    fn may_be_renewed(&self, document: &Document) -> bool {
-        let dots = || document.live_cells().flat_map(|cell| cell.valued()).map(|entry| entry.dot);
-        self.silent.values().any(|silent| matches!(silent, Silent::Away(known) if dots().any(|dot| known.covers(dot))))
+    /// True if a member that is away or has expired may know the document.
+    fn may_be_renewed(&self, replica: &Replica, document: &Document) -> bool {
+        let entries = || document.live_cells().flat_map(|cell| cell.valued());
+        let knows = |clock: &Clock| entries().any(|entry| clock.covers(entry.dot));
+        self.silent.values().any(|silent| matches!(silent, Silent::Away(clock) if knows(clock)))
+            || replica.members().latest_lasting_expiry().is_some_and(|at| entries().any(|entry| entry.at <= at))
     }
 
     /// Notes which members are silent. Returns true if the round must wait for one of them.

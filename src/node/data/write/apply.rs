@@ -8,7 +8,6 @@ use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::draft::Drafts;
 use folkmoot_core::document::{Address, Document, Edit, Field, PlanError, Write, collections};
-use folkmoot_core::engine::consensus::LeaseState;
 use folkmoot_core::engine::write::{Planned, Written};
 use folkmoot_core::engine::{Awaited, Now, Replica};
 use folkmoot_fleet::vms::Vms;
@@ -31,6 +30,10 @@ const DRAFTS_MAX: usize = 8;
 const LOGGED_BYTES: usize = 64;
 /// A heartbeat or a renewal has at most this size.
 const URGENT_BYTES_MAX: usize = 2 << 10;
+/// The limit of an essential write on a full disk. The record of an idempotency key has the answer to a whole batch.
+const ESSENTIAL_BYTES_MAX: usize = 64 << 10;
+const LOCKED_OUT: &str = "this node has an old cluster key, so the key was rotated or the cluster was restored \
+                          without it. Its writes might never reach the cluster";
 
 /// The result of applying a transaction. It names the ops that must become durable.
 #[derive(Debug)]
@@ -47,11 +50,16 @@ impl Applied {
     }
 }
 
+fn is_essential(address: &Address) -> bool {
+    collections::Property::Essential.holds_for(address.collection())
+}
+
 impl DataNode {
     /// Checks, plans and applies the writes as one transaction. They are visible when this returns. Writes that take
     /// long to plan are planned without the replica's lock, so that other requests do not wait for them.
     pub(crate) async fn apply(&self, writes: &[DocumentWrite], durability: Durability) -> Result<Applied, WriteError> {
-        self.check_writable()?;
+        self.check_reserve()?;
+        self.refuse_if_full(writes)?;
         for write in writes.iter().filter(|write| write.reads_the_document()) {
             self.warm(write.address.as_str());
         }
@@ -64,7 +72,7 @@ impl DataNode {
         let (stored, has_texts) = self.stored(writes);
         let _turn = self.state.drafting.turn(bytes, stored, has_texts).await?;
         // The node may have stopped, or its disk may have failed, during the wait.
-        self.check_writable()?;
+        self.check_reserve()?;
         block_in_place(|| {
             for _ in 0..DRAFTS_MAX {
                 match self.plan_and_apply(writes, bytes, durability) {
@@ -159,10 +167,11 @@ impl DataNode {
         address: &Address,
         edits: impl FnOnce(&Replica) -> Vec<Edit>,
     ) -> Result<(), WriteError> {
-        self.check_writable()?;
+        self.check_reserve()?;
         self.inner.with_replica(|replica, now| {
             self.refuse_if_stopping()?;
             let writes = [DocumentWrite::edit(address.clone(), edits(replica)).of_upkeep()];
+            self.refuse_if_full(&writes)?;
             refuse_frozen(replica, 0, &writes[0], &writes)?;
             let (write, body) = (&writes[0], writes[0].body.clone());
             let write = resolve(&Before::here(replica, address.as_str(), now), 0, write, body, Earlier::Nothing)?;
@@ -173,11 +182,12 @@ impl DataNode {
 
     /// Computes writes from the current state, and applies them in the same step. It checks no preconditions.
     pub(crate) fn write_now(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
-        self.check_writable()?;
+        self.check_reserve()?;
         self.inner.with_replica(|replica, now| {
             self.refuse_if_stopping()?;
             let writes: Vec<_> =
                 writes(replica).into_iter().map(|(address, write)| (address, write.of_upkeep())).collect();
+            self.refuse_unless(|| writes.iter().all(|(at, write)| matches!(write, Write::Delete) || is_essential(at)))?;
             replica.write(&writes, Awaited::Here, now).map(drop).map_err(|error| WriteError::of(&writes, error))
         })?
     }
@@ -211,10 +221,33 @@ impl DataNode {
         self.inner.pressure.admit(bytes).await
     }
 
+    /// Fails unless this node takes all kinds of writes.
     pub(crate) fn check_writable(&self) -> Result<(), WriteError> {
+        self.check_reserve()?;
+        self.refuse_unless(|| false)
+    }
+
+    /// Fails if this node takes no writes at all: not even deletions and essential ones.
+    pub(crate) fn check_reserve(&self) -> Result<(), WriteError> {
         self.refuse_if_stopping()?;
+        if self.inner.is_locked_out() {
+            return Err(WriteError::Fenced(LOCKED_OUT.to_owned()));
+        }
         self.inner.memory.measure();
-        self.inner.storage_trouble().map_or(Ok(()), |trouble| Err(WriteError::Storage(trouble)))
+        self.inner.storage_failure().map_or(Ok(()), |trouble| Err(WriteError::Storage(trouble)))
+    }
+
+    /// A limit must not block its remedy. So deletions and small essential writes may use the reserve of the disk.
+    pub(super) fn refuse_if_full(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+        let may_use_reserve = |write: &DocumentWrite| {
+            matches!(write.body, WriteBody::Delete)
+                || is_essential(&write.address) && write.body.bytes() <= ESSENTIAL_BYTES_MAX
+        };
+        self.refuse_unless(|| writes.iter().all(may_use_reserve))
+    }
+
+    fn refuse_unless(&self, may_use_reserve: impl Fn() -> bool) -> Result<(), WriteError> {
+        self.inner.shortage().filter(|_| !may_use_reserve()).map_or(Ok(()), |trouble| Err(WriteError::Storage(trouble)))
     }
 
     /// Writes check this again under the replica's lock. Otherwise a write could come after the last flush.
@@ -232,7 +265,7 @@ impl DataNode {
         for (index, write) in writes.iter().enumerate().filter(|(_, write)| write.deletes_vm()) {
             // A node that restarted or is cut off does not know the lease. The VM may still run.
             let vm = Vms::on(self.clone()).get(write.address.id());
-            let host = vm.ok().filter(|vm| vm.lease != Some(LeaseState::Expired));
+            let host = vm.ok().filter(|vm| vm.is_held());
             if let Some(host) = host.and_then(|vm| vm.host) {
                 return Err(WriteError::Runs { index, address: write.address.clone(), host });
             }

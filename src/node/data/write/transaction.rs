@@ -91,11 +91,12 @@ impl DataNode {
             let detail = "a quorum does not decide this write: choose the durability `replicas:N`".to_owned();
             return Err(WriteError::from(DecideError::Invalid(detail)).into());
         }
-        self.check_writable()?;
+        self.check_reserve()?;
         let step = self.inner.with_replica(|replica, now| {
             let (writes, planned) = plan(replica, now)?;
             let mut writes: Vec<_> = writes.into_iter().map(DocumentWrite::of_upkeep).collect();
             writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(now.wall_ms)));
+            self.refuse_if_full(&writes)?;
             Ok::<_, E>((planned, self.apply_locked(replica, &writes, durability, now), writes))
         });
         let (planned, outcome, writes) = step.map_err(WriteError::from)??;

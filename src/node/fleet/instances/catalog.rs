@@ -47,6 +47,8 @@ pub(super) struct Catalog {
     definitions_index: u64,
     /// The index of each service without instances.
     empty_index: u64,
+    /// How often this node had expired at the last update.
+    own_expiries: u64,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +101,7 @@ impl Catalog {
 
     /// Reads the documents that have changed.
     pub fn update(&mut self, node: &DataNode) {
+        self.register_again(node);
         let changed = self.positions.as_mut().and_then(|(instances, members)| {
             Some((changed(node, instances, PREFIX)?, changed(node, members, "members/")?))
         });
@@ -107,6 +110,20 @@ impl Catalog {
             self.read_hosts(node);
         }
         instances.into_iter().for_each(|name| self.read(node, name));
+    }
+
+    /// The cluster removes the instances of an ephemeral member that has expired, but the programs still run.
+    fn register_again(&mut self, node: &DataNode) {
+        let (expiries, is_ephemeral) =
+            node.look(|replica| (replica.membership().own_expiries(), replica.config().expiry.is_ephemeral));
+        if std::mem::replace(&mut self.own_expiries, expiries) == expiries || !is_ephemeral {
+            return;
+        }
+        for writes in self.own.all().filter_map(|own| instance::register(own, None).ok()) {
+            if let Err(error) = node.write_by(|_| writes) {
+                return tracing::error!(%error, "cannot register the instances of this node again");
+            }
+        }
     }
 
     pub fn read_hosts(&mut self, node: &DataNode) {
@@ -169,12 +186,17 @@ impl Catalog {
     fn select(&self, group: &Group, tags: &[&str]) -> Vec<ListedInstance> {
         let with_host = |instance: &Arc<Instance>| {
             let host = self.hosts.by_name.get(&instance.node)?.clone();
-            Some(ListedInstance { available: instance.status.is_passing(), instance: instance.clone(), host })
+            let available = instance.status.is_passing() && !host.is_lost;
+            Some(ListedInstance { available, instance: instance.clone(), host })
         };
         let tagged = group.instances.values().filter(|instance| tags.iter().all(|tag| instance.spec.has_tag(tag)));
         let mut listed: Vec<_> = tagged.filter_map(with_host).collect();
-        if listed.iter().any(|it| it.available && it.host.reachable) {
-            listed.iter_mut().for_each(|it| it.available &= it.host.reachable);
+        // A host that cannot write cannot tell that an instance fails.
+        let tests: [fn(&MemberHost) -> bool; 2] = [|host| host.reachable, |host| !host.cannot_write];
+        for is_good in tests {
+            if listed.iter().any(|it| it.available && is_good(&it.host)) {
+                listed.iter_mut().for_each(|it| it.available &= is_good(&it.host));
+            }
         }
         listed
     }

@@ -59,7 +59,12 @@ pub struct Instances {
 
 impl Instances {
     pub(crate) fn new(services: &Services) -> Self {
-        Self { node: services.node.clone(), prober: NodeProber::new(services), discovery: Arc::default() }
+        let new = Self { node: services.node.clone(), prober: NodeProber::new(services), discovery: Arc::default() };
+        // It must know its instances before a catch-up removes them.
+        if new.node.look(|replica| replica.config().expiry.is_ephemeral) {
+            drop(new.catalog());
+        }
+        new
     }
 
     /// Registers an instance on this node, or replaces its instance with this id.
@@ -114,6 +119,7 @@ impl Instances {
     ///
     /// An instance is *available* if it is passing and its host is reachable. If that leaves none of the selected
     /// instances of a service, all passing ones are available: perhaps only this node is cut off, and not its clients.
+    /// But a host that the voters have not reached for a minute is never available.
     pub fn list(&self, service: Option<&str>, tags: &[&str]) -> Result<Vec<ListedInstance>, ServiceError> {
         self.check_ready()?;
         Ok(self.catalog().list(service, tags))
@@ -210,12 +216,12 @@ impl Instances {
     /// Returns true if the next look will find the same, unless the members change.
     fn look_at_hosts(&self) -> bool {
         let mut catalog = self.catalog();
-        if self.node.look(|replica| catalog.hosts.look(replica)) {
+        if self.node.look(|replica| catalog.hosts.look(replica, self.node.now())) {
             catalog.read_hosts(&self.node);
         }
         // Without the voters, no event tells of a member to which this node has no link.
-        let is_settled =
-            self.node.look(|replica| replica.membership().has_quorum() && catalog.hosts.is_settled(replica));
+        let is_settled = !catalog.hosts.may_lose_one()
+            && self.node.look(|replica| replica.membership().has_quorum() && catalog.hosts.is_settled(replica));
         drop(catalog);
         // Readiness must not depend on the moment of the first request.
         self.check_ready().is_ok() && is_settled

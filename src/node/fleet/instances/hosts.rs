@@ -1,15 +1,17 @@
 //! The members as hosts of instances: their addresses, and whether this node reaches them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::{Now, Replica};
 
 /// A member is unreachable after it was down at this many looks in a row. A short stall must not reload every proxy.
 const DOWN_LOOKS: u32 = 4;
+/// A member is lost when the voters have not reached it for this long, in ms. Its address may belong to another host.
+const LOST_MS: u64 = 60_000;
 
 /// A member, as discovery shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +29,8 @@ pub struct MemberHost {
     pub region: String,
     /// True if this node reaches it, directly or through other members.
     pub reachable: bool,
+    pub(super) is_lost: bool,
+    pub(super) cannot_write: bool,
 }
 
 #[derive(Debug, Default)]
@@ -34,16 +38,38 @@ pub(super) struct Hosts {
     pub by_name: BTreeMap<String, Arc<MemberHost>>,
     /// The members that are down, and at how many looks.
     down: BTreeMap<NodeId, u32>,
+    /// The members that no voter reaches, and since when, in ms. Empty without a quorum.
+    missed: BTreeMap<NodeId, u64>,
+    lost: BTreeSet<NodeId>,
+    unwritable: BTreeSet<NodeId>,
 }
 
 impl Hosts {
-    /// Looks at the liveness of all members. Returns true if a member has become reachable or unreachable.
-    pub fn look(&mut self, replica: &Replica) -> bool {
-        let down = replica.members().present().filter(|node| replica.membership().liveness(node) == Liveness::Down);
+    /// Looks at the liveness of all members. Returns true if a host has changed.
+    pub fn look(&mut self, replica: &Replica, now: Now) -> bool {
+        let (members, membership, now_ms) = (replica.members(), replica.membership(), now.mono_ms());
+        let down = members.present().filter(|node| membership.liveness(node) == Liveness::Down);
         let down = down.map(|node| (node, self.down.get(&node).map_or(1, |looks| DOWN_LOOKS.min(looks + 1)))).collect();
         let before = std::mem::replace(&mut self.down, down);
-        let is_lost = |(_, looks): &(&NodeId, &u32)| **looks == DOWN_LOOKS;
-        !before.iter().filter(is_lost).eq(self.down.iter().filter(is_lost))
+        let missed = self.down.keys().filter(|node| membership.has_quorum() && !membership.is_reached(node));
+        self.missed = missed.map(|node| (*node, self.missed.get(node).copied().unwrap_or(now_ms))).collect();
+        let is_lost = |node: &NodeId| {
+            self.lost.contains(node)
+                || self.missed.get(node).is_some_and(|since_ms| now_ms >= since_ms + LOST_MS)
+                || members.get(node).is_some_and(|member| member.absent_ms >= LOST_MS)
+        };
+        let lost: BTreeSet<_> = self.down.keys().copied().filter(is_lost).collect();
+        let unwritable: BTreeSet<_> = members.present().filter(|node| membership.cannot_write(node)).collect();
+        let is_unreachable = |(_, looks): &(&NodeId, &u32)| **looks == DOWN_LOOKS;
+        let is_same = before.iter().filter(is_unreachable).eq(self.down.iter().filter(is_unreachable))
+            && (&lost, &unwritable) == (&self.lost, &self.unwritable);
+        (self.lost, self.unwritable) = (lost, unwritable);
+        !is_same
+    }
+
+    /// True if a member becomes lost unless it returns.
+    pub fn may_lose_one(&self) -> bool {
+        self.missed.keys().any(|node| !self.lost.contains(node))
     }
 
     /// True if no member is down and still counts as reachable.
@@ -58,7 +84,8 @@ impl Hosts {
     pub fn read(&mut self, replica: &Replica) -> Vec<String> {
         let members = || replica.members().current().map(|(id, member)| (*id, member));
         let mut users: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
-        for (id, member) in members() {
+        // The address of a terminated host goes to the next one.
+        for (id, member) in members().filter(|(id, _)| self.reaches(id)) {
             hosts_in(&member.addresses).for_each(|host| users.entry(host).or_default().push(id));
         }
         let before = std::mem::take(&mut self.by_name);
@@ -68,7 +95,9 @@ impl Hosts {
             let address = best_address(&member.addresses, is_shared);
             // A lost member can have the same name as its replacement.
             if self.by_name.get(&name).is_none_or(|namesake| !namesake.reachable) {
-                let host = MemberHost { id, name, address, api, region, reachable: self.reaches(&id) };
+                let (reachable, is_lost) = (self.reaches(&id), self.lost.contains(&id));
+                let cannot_write = self.unwritable.contains(&id);
+                let host = MemberHost { id, name, address, api, region, reachable, is_lost, cannot_write };
                 self.by_name.insert(host.name.clone(), Arc::new(host));
             }
         }

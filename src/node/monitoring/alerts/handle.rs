@@ -217,7 +217,7 @@ impl Alerts {
         let key = misses_voters.then(|| monitor.members.keys().status().ok()).flatten();
         let (storage_trouble, checkpoint) = (inner.storage_trouble(), monitor.checkpoints.age());
         let (replica, now) = (inner.replica.read(), monitor.node.now());
-        let locked_out = monitor.members.keys().condition(&replica);
+        let locked_out = monitor.members.keys().condition();
         let unreachable = replica.membership().unreachable().iter().copied();
         let missed = unreachable.filter(|id| key.as_ref().is_some_and(|key| key.is_missed_by(&id.to_string())));
         let facts = HostFacts {
@@ -228,7 +228,7 @@ impl Alerts {
         };
         let mut sample = state.sampler.sample(&replica, &facts, now);
         let of_host = [locked_out, monitor.members.second_cluster_condition(now), monitor.checkpoints.condition()];
-        sample.conditions.extend(of_host.into_iter().flatten());
+        sample.conditions.extend(of_host.into_iter().flatten().chain(monitor.members.keys().old_key_condition()));
         let changes = inner.member_changes();
         state.namesakes.take_if(|(before, _)| *before != changes);
         if state.namesakes.get_or_insert_with(|| (changes, has_namesakes(&replica))).1 {

@@ -74,7 +74,8 @@ pub(super) fn vms_down(monitor: &Monitor) -> Option<Vec<Condition>> {
         .map(|(id, shown)| handle.0.vm(&id, &shown.view.fields, shown.stale));
     let expired = |vm: Vm| {
         let (id, worker) = (&vm.id, vm.host.as_ref().or(vm.running_on.first())?);
-        let text = format!("the VM {id} is down, or runs without a lease: the lease of {worker} has ended");
+        let manual = if vm.failover.is_auto() { "" } else { ", and its failover is manual" };
+        let text = format!("the VM {id} is down, or runs without a lease: the lease of {worker} has ended{manual}");
         Some(condition("vm_down", id, text, format!("{}, and start a supervisor", report_stop(&vm, worker))))
     };
     Some(all.filter_map(|vm| if vm.is_expired() { expired(vm) } else { not_started(&vm) }).collect())

@@ -1,11 +1,13 @@
 //! Files in a directory or in an S3 bucket. This module does not know what the files contain.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -80,6 +82,20 @@ impl Destination {
     pub fn is_within(&self, dir: &Path) -> bool {
         let [own, dir] = [Path::new(&self.to_string()), dir].map(|path| std::path::absolute(path).ok());
         matches!(self.storage, Storage::Directory(..)) && own.zip(dir).is_some_and(|(own, dir)| own.starts_with(dir))
+    }
+
+    /// Fails if the directory was on a mounted file system that is gone now. Its files would then be on this host's own
+    /// disk. `file` remembers the mount point.
+    pub async fn check_mount(&self, file: &Path) -> Result<()> {
+        let checked = match &self.storage {
+            Storage::Directory(dir, threads) => {
+                let (dir, file) = (dir.clone(), file.to_owned());
+                threads.run(SHORT, move || check_mount(&dir, &file)).await
+            }
+            #[cfg(feature = "s3")]
+            Storage::S3(_) => Ok(()),
+        };
+        checked.map_err(self.failed("use", ""))
     }
 
     /// The files whose names sort after `after`. A directory that does not exist has none.
@@ -199,6 +215,24 @@ pub(super) async fn gather(pieces: &mut Pieces<'_>, len: usize) -> io::Result<Ve
     Ok(bytes)
 }
 
+fn check_mount(dir: &Path, file: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let existing = dir.ancestors().filter_map(|path| Some((path, fs::metadata(path).ok()?.dev())));
+    let existing = Vec::from_iter(existing);
+    let mount = existing.chunk_by(|a, b| a.1 == b.1).next().and_then(<[_]>::last).map_or(&*dir, |(path, _)| *path);
+    let known = fs::read(file).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes)));
+    match known {
+        Some(known) if known == mount => Ok(()),
+        Some(known) if dir.starts_with(&known) && known.starts_with(mount) => Err(io::Error::other(format!(
+            "{} is no longer mounted. Mount it again. If it is now meant to be a plain directory, delete {}",
+            known.display(),
+            file.display()
+        ))),
+        None if mount.parent().is_none() => Ok(()),
+        _ => durable::write_file(file, mount.as_os_str().as_bytes(), 0o600),
+    }
+}
+
 fn files_in(dir: &Path, after: &str) -> io::Result<Listing> {
     let mut files = Listing::new();
     let entries = match fs::read_dir(dir) {
@@ -268,6 +302,19 @@ fn check_reserve((free, size): (u64, u64), len: u64) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_directory_that_has_lost_its_mount_is_refused_until_the_operator_accepts_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mounted, file) = (dir.path().join("backup"), dir.path().join("mount"));
+        fs::create_dir(&mounted).unwrap();
+        fs::write(&file, mounted.as_os_str().as_bytes()).unwrap();
+        assert!(check_mount(&mounted.join("cluster"), &file).unwrap_err().to_string().contains("no longer mounted"));
+        check_mount(&dir.path().join("elsewhere"), &file).unwrap();
+        check_mount(&mounted.join("cluster"), &file).unwrap();
+        check_mount(Path::new("/proc/self"), &file).unwrap();
+        assert_eq!(fs::read_to_string(&file).unwrap(), "/proc");
+    }
 
     #[test]
     fn a_file_does_not_use_the_reserve() {

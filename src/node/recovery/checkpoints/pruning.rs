@@ -1,13 +1,13 @@
-//! Deletes a node's own files: by the retention rule, and for the disk budget.
+//! Deletes files: by the retention rule, for the disk budget, and those of departed members.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use folkmoot_contract::KeepCheckpoints;
+use folkmoot_contract::{CheckpointView, KeepCheckpoints};
 
-use super::catalog::{CHANGES, ids_in, series_of};
+use super::catalog::{CHANGES, VERIFIED, ids_in, new_series, parse_id, series_of};
 use super::error::{CheckpointsError, Result};
-use super::retention::expired;
+use super::retention::{DAY_MS, HOUR_MS, expired};
 use super::writer::{Series, Writer};
 use crate::data::DataNode;
 use crate::runtime::shared::block_in_place;
@@ -37,6 +37,33 @@ impl Writer {
         self.delete(&expired).await
     }
 
+    /// Deletes the files of departed members from a shared destination, once the retention rule would have deleted
+    /// them. They may have the only copy of a lost host's last writes.
+    pub(super) async fn delete_departed(&self, node: &DataNode, latest: &CheckpointView) -> Result<()> {
+        let lasting_ms = (self.keep.daily as u64 * DAY_MS).max(self.keep.hourly as u64 * HOUR_MS).max(DAY_MS);
+        let kept_ms: BTreeMap<String, u64> = {
+            let replica = node.inner.replica.read();
+            let is_due = !self.is_local && latest.quorum;
+            let Some(cluster) = replica.cluster().filter(|_| is_due) else { return Ok(()) };
+            let departed = replica.members().iter().filter(|(id, member)| member.left && **id != node.id());
+            let kept_ms = |is_ephemeral| if is_ephemeral { HOUR_MS } else { lasting_ms };
+            departed.map(|(id, member)| (new_series(cluster, *id), kept_ms(member.expiry.is_ephemeral))).collect()
+        };
+        if kept_ms.is_empty() {
+            return Ok(());
+        }
+        let listing = self.destination.list("").await?;
+        let (mut changes, mut files) = (ids_in(&listing, CHANGES), ids_in(&listing, VERIFIED));
+        let is_young = |(ms, series): &(u64, &str)| kept_ms.get(*series).is_some_and(|kept| ms + kept > latest.at);
+        let ids = changes.iter().chain(&files).filter_map(|id| parse_id(id));
+        let young: BTreeSet<String> = ids.filter(is_young).map(|(_, series)| series.to_owned()).collect();
+        let is_old = |id: &String| kept_ms.contains_key(series_of(id)) && !young.contains(series_of(id));
+        changes.retain(is_old);
+        files.retain(is_old);
+        self.destination.delete_changes(&changes).await?;
+        self.delete(&files).await
+    }
+
     /// Deletes the shipped changes that build on these checkpoints.
     pub(super) async fn delete_changes_of(&self, checkpoints: &[String]) -> Result<()> {
         let series = BTreeSet::from_iter(checkpoints.iter().map(|id| series_of(id)));
@@ -61,10 +88,30 @@ impl Writer {
     }
 
     pub(super) async fn follow_budget(&self, node: &DataNode) {
+        if !self.is_local {
+            return;
+        }
         let mut shortage = node.inner.disk_budget.shortage.subscribe();
-        while self.is_local && shortage.changed().await.is_ok() {
-            if *shortage.borrow() {
-                self.yield_space(node, &mut *self.series.lock().await).await;
+        let mut shrunk = node.inner.disk_budget.shrunk.subscribe();
+        loop {
+            tokio::select! {
+                Ok(()) = shortage.changed() => if *shortage.borrow() {
+                    self.yield_space(node, &mut *self.series.lock().await).await;
+                },
+                Ok(()) = shrunk.changed() => self.replace_large(node, &mut *self.series.lock().await).await,
+                else => return,
+            }
+        }
+    }
+
+    /// The newest checkpoint always stays. After many deletions, a new one is much smaller.
+    async fn replace_large(&self, node: &DataNode, series: &mut Series) {
+        let state_bytes = node.inner.replica.read().state().bytes() as u64;
+        let newest_full = series.files.iter().find(|view| view.parent.is_none());
+        if self.every.is_some() && newest_full.is_some_and(|view| view.bytes > 2 * state_bytes) {
+            series.chain = None;
+            if self.create(node, series, None).await.is_ok() {
+                self.yield_space(node, series).await;
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use folkmoot_contract::{CheckpointView, KeepCheckpoints};
 
-const HOUR_MS: u64 = 3_600_000;
+pub(super) const HOUR_MS: u64 = 3_600_000;
 pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// Returns the ids to delete. `series` and the result are sorted newest first, so a parent follows its child.

@@ -1,7 +1,7 @@
 //! Writes a node's checkpoints: on a schedule, and on demand.
 
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -60,6 +60,8 @@ impl Default for Schedule {
     }
 }
 
+const MOUNT_FILE: &str = "checkpoint-mount";
+
 #[derive(Debug)]
 pub(crate) struct Writer {
     pub(super) destination: Destination,
@@ -67,6 +69,8 @@ pub(crate) struct Writer {
     pub(super) keep: KeepCheckpoints,
     /// True if the files are in the data directory, and so count towards the disk budget.
     pub(super) is_local: bool,
+    /// The file that remembers the mount point of the destination.
+    mount_file: Option<PathBuf>,
     pub(super) shipping: Shipping,
     /// The lowest time for the next id. It is above the ids of all nodes in the destination.
     next_ms: Mutex<u64>,
@@ -162,7 +166,8 @@ impl Writer {
         };
         let is_local = data_dir.is_some_and(|dir| destination.is_within(dir));
         let (shipping, next_ms, series, health) = Default::default();
-        Ok(Some(Self { destination, every, keep: schedule.keep, is_local, shipping, next_ms, series, health }))
+        let (keep, mount_file) = (schedule.keep, data_dir.filter(|_| !is_local).map(|dir| dir.join(MOUNT_FILE)));
+        Ok(Some(Self { destination, every, keep, is_local, mount_file, shipping, next_ms, series, health }))
     }
 
     pub fn with_keys(mut self, keys: CheckpointKeys) -> Arc<Self> {
@@ -306,7 +311,8 @@ impl Writer {
         self.on_verified(&view, started);
         let position = series.files.partition_point(|newer| newer.id > view.id);
         series.files.insert(position, view.clone());
-        if let Err(error) = self.apply_retention(series, &view.id).await {
+        let retained = self.apply_retention(series, &view.id).await;
+        if let Err(error) = retained.and(self.delete_departed(node, &view).await) {
             self.on_failure(&error);
         }
         Ok(view)
@@ -391,6 +397,9 @@ impl Writer {
 
     /// Finds this node's checkpoints in the destination, and deletes the files that crashes left behind.
     pub(super) async fn survey(&self, node: &DataNode, series: &mut Series) -> Result<()> {
+        if let Some(file) = &self.mount_file {
+            self.destination.check_mount(file).await?;
+        }
         let (own, listing) = (checkpoint_series(node)?, self.destination.list("").await?);
         for suffix in [PARTIAL.to_owned(), format!("{CHANGES}{TEMPORARY}")] {
             for id in ids_in(&listing, &suffix) {

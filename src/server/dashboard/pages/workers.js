@@ -1,16 +1,18 @@
 // The workers, and the load of their hosts.
 
 import { TIMED_REFRESH_MS } from '../api.js';
+import { link } from '../route.js';
 import { Listing } from '../parts/listing.js';
 import { bytes, pairs, time } from '../parts/text.js';
-import { badge, documentLink, html } from '../parts/view.js';
+import { badge, html } from '../parts/view.js';
 
 const COLUMNS = {
-  Worker: ({ id }) => documentLink(`workers/${id}`, id),
+  Worker: ({ id }) => html`<a href=${link('worker', { id })}>${id}</a>`,
   State: ({ state }) => badge(state),
   CPU: ({ figures }) => figures?.cpu_percent != null && `${Math.round(figures.cpu_percent)} %`,
   Memory: ({ figures }) =>
     figures?.memory_total_bytes && `${bytes(figures.memory_used_bytes)} of ${bytes(figures.memory_total_bytes)}`,
+  Capacity: ({ capacity }) => pairs(capacity),
   Tasks: (worker) => worker.running_tasks.length,
   Labels: ({ labels }) => pairs(labels),
   Heartbeat: ({ alive, heartbeat_ms: at }) => (alive ? 'regular' : at ? time(at) : 'never'),

@@ -123,8 +123,17 @@ async fn a_standby_takes_a_vm_that_its_target_leaves_free_unless_it_is_drained()
     let oak = site.supervisor("oak --wait 10m", GUEST, "ash has VM").await;
     site.cli("worker drain oak").await.ok();
     site.cli("vm migrate ID --to oak").await.failed(5);
-    assert!(site.cli("vm migrate ID --to typo").await.failed(2).contains("unknown or silent"));
-    site.cli("vm migrate ID --to idle").await.ok();
+    assert!(site.cli("vm migrate ID --to typo").await.failed(2).contains("no standby"));
+    site.cli("worker heartbeat idle").await.ok();
+    assert!(site.cli("vm migrate ID --to idle").await.failed(2).contains("no standby"));
+    assert!(site.has_guest());
+    // This standby dies between its answer and its turn.
+    let heartbeat = || site.cluster[0].http.post("/v1/vms/moves/heartbeat", json!({ "worker": "idle", "host": "far" }));
+    let answer = async {
+        site.cluster[0].http.shows("/v1/docs/vms/moves", |vm| vm["fields"]["standby_call"] == "idle").await;
+        heartbeat().await.ok();
+    };
+    tokio::join!(site.cli("vm migrate ID --to idle"), answer).0.ok();
     ash.ended().await.ok();
     text(&oak, "moves to idle").await;
     text(&oak, "is drained").await;
@@ -175,4 +184,43 @@ async fn a_restarted_supervisor_ends_a_split_only_after_the_old_guest_has_ended(
     assert!(site.cli("vm stop ID").await.stderr.contains("may still run on ash"));
     kill(guest);
     site.runs_on(&[]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for several leases"]
+async fn with_manual_failover_a_vm_outlives_the_quorum_and_only_a_person_moves_it() {
+    let mut site = Site { cluster: Cluster::voting(3).await, id: "manual" };
+    site.cli("vm create ID --cpus 1 --memory-mb 1 --failover manual").await.ok();
+    let mut ash = site.supervisor("ash", GUEST, "starts").await;
+    site.line("ash.pids").await;
+    let oak = site.supervisor("oak --standby", GUEST, "its failover is manual").await;
+    // The supervisor follows the mode at its first renewal.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    [1, 2].into_iter().for_each(|voter| site.cluster[voter].kill());
+    stays(Duration::from_secs(7), async || assert!(site.has_guest())).await;
+    site.cli("vm failover auto --all").await.failed(7);
+    site.cluster.restart(1).await;
+    site.cluster[0].http.shows("/v1/vms/manual", |vm| vm["lease"] == "held").await;
+
+    // A supervisor that cannot confirm the change keeps its VM.
+    ash.signal(Signal::STOP);
+    assert!(site.cli("vm failover auto --all").await.ok().contains("when its supervisor has confirmed"));
+    stays(Duration::from_secs(7), async || assert!(site.has_guest())).await;
+    assert!(site.cli("vm run ID --worker elm").await.failed(6).contains("vm stop manual --worker ash --token 1"));
+    ash.signal(Signal::CONT);
+    site.cluster[0].http.shows("/v1/vms/manual", |vm| vm["failover"] == "auto").await;
+    site.runs_on(&["ash"]).await;
+
+    site.cli("vm failover manual ID").await.ok();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    // The host dies: nothing on it reports the stop.
+    ash.signal(Signal::STOP);
+    site.line("ash.pids").await.split_whitespace().rev().for_each(kill);
+    site.cluster[0].http.shows("/v1/vms/manual", |vm| vm["condition"] == "expired").await;
+    stays(Duration::from_secs(4), async || assert!(!site.has_guest())).await;
+    site.cli("rm vms/ID").await.failed(5);
+    site.cli("vm stop ID --worker ash --token 1").await.ok();
+    text(&oak, "starts").await;
+    site.runs_on(&["oak"]).await;
+    assert_eq!(site.overlaps(), 0);
 }

@@ -1,0 +1,252 @@
+//! Lets a member expire that the voters have not reached for a long time.
+//!
+//! Each voter counts the time for which it has a quorum, and no voter reaches the member. Now and then, it records the
+//! count in the member's document, so that a restart loses little of it. A side without a quorum counts nothing, and so
+//! expires nobody.
+//!
+//! The member keeps its key. If it returns, it catches up, finds that it has expired, and announces itself again.
+//! Meanwhile the stable clock has gone on without it, which needs two precautions:
+//!
+//! - A write no longer names a stable creation of its document. So the member gets no live batches.
+//! - A session token leaves out stable writes. So each token names the latest expiry, which the member lacks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value as Json;
+
+use super::member::{self, ABSENT_MS, Departure};
+use super::membership::Context;
+use super::{Membership, MembershipView};
+use crate::clock::NodeId;
+use crate::document::{Address, Edit, Write};
+use crate::engine::conflicts::Documents;
+use crate::engine::{Mutant, Now};
+
+/// A voter records its count at this interval, or four times until the expiry if that is more often.
+const RECORD_MS_MAX: u64 = 3_600_000;
+/// Each voter waits this much longer than the one before it. So usually only one writes.
+const TURN_MS: u64 = 1_000;
+/// A longer pause between two counts means that this process was frozen.
+const STEP_MS_MAX: u64 = 2_000;
+/// The pause after a member could not expire, because each attempt reads all VMs.
+const AGAIN_MS: u64 = 10_000;
+/// The number of documents in one write.
+const WRITTEN_AT_ONCE: usize = 64;
+
+/// Says when the cluster gives up on a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Expiry {
+    /// The member expires when the voters have not reached it for this long, in ms.
+    pub after_ms: u64,
+    /// True for a host that is not expected to return. It never votes, its loss raises no alert, and its worker, its
+    /// instances and its capacity end with it.
+    pub is_ephemeral: bool,
+}
+
+impl Expiry {
+    /// Three days, as in Consul.
+    pub const LASTING: Self = Self { after_ms: 72 * 3_600_000, is_ephemeral: false };
+    /// Five minutes.
+    pub const EPHEMERAL: Self = Self { after_ms: 300_000, is_ephemeral: true };
+}
+
+impl Default for Expiry {
+    fn default() -> Self {
+        Self::LASTING
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Absences {
+    /// For how long each lost member has been absent, in ms. Empty unless this node is a voter with a quorum.
+    counted: BTreeMap<NodeId, u64>,
+    counted_at_ms: u64,
+    not_before_ms: u64,
+    /// The present members whose documents have a count.
+    pub recorded: BTreeSet<NodeId>,
+}
+
+/// What a voter writes about an absent member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Absence {
+    /// It has been absent for this long, in ms.
+    Lasts(u64),
+    /// It is back.
+    Ended,
+    /// It expires.
+    Expired,
+}
+
+impl Membership {
+    /// Call this with each round of heartbeats.
+    pub fn count_absences(&mut self, cx: &Context<'_>) {
+        let (view, now_ms) = (self.view(cx), cx.now.mono_ms());
+        let mut counted = BTreeMap::new();
+        if !self.unreachable.is_empty() && view.judges_absences() {
+            let step_ms = now_ms.saturating_sub(self.absences.counted_at_ms).min(STEP_MS_MAX);
+            let step_ms = if view.is_up_to_date(cx.now) { step_ms } else { 0 };
+            for node in self.unreachable.iter().filter(|node| view.voters_reach(node) == Some(false)) {
+                let recorded_ms = self.members.get(node).map_or(0, |member| member.absent_ms);
+                counted.insert(*node, self.absences.counted.get(node).map_or(0, |ms| ms + step_ms).max(recorded_ms));
+            }
+        }
+        (self.absences.counted, self.absences.counted_at_ms) = (counted, now_ms);
+    }
+
+    /// Call this if not all that was due could be written.
+    pub fn delay_absences(&mut self, now: Now) {
+        self.absences.not_before_ms = now.mono_ms() + AGAIN_MS;
+    }
+}
+
+impl MembershipView<'_> {
+    /// What this node must write about absent members now.
+    pub(in crate::engine) fn absences_due(&self, now: Now) -> Vec<(NodeId, Absence)> {
+        let Absences { counted, recorded, not_before_ms, .. } = &self.membership.absences;
+        let is_idle = counted.is_empty() && recorded.is_empty() || now.mono_ms() < *not_before_ms;
+        if is_idle || !self.judges_absences() || !self.is_up_to_date(now) {
+            return Vec::new();
+        }
+        let voters = self.consensus.voters().map(|voters| voters.nodes()).unwrap_or_default();
+        let turn_ms = TURN_MS * voters.range(..self.own.id.node).count() as u64;
+        let is_back = |node: &NodeId| self.voters_reach(node) == Some(true);
+        let due = |(node, ms): (&NodeId, &u64)| {
+            let member = self.members().get(node).filter(|member| !member.left && !is_back(node))?;
+            let (after_ms, waited_ms) = (member.expiry.after_ms, ms.saturating_sub(turn_ms));
+            let next_ms = member.absent_ms.saturating_add((after_ms / 4).min(RECORD_MS_MAX)).min(after_ms);
+            match waited_ms >= after_ms && !voters.contains(node) {
+                true => Some((*node, Absence::Expired)),
+                false => (member.absent_ms < next_ms && waited_ms >= next_ms).then_some((*node, Absence::Lasts(*ms))),
+            }
+        };
+        let back = recorded.iter().filter(|node| is_back(node)).map(|node| (*node, Absence::Ended));
+        back.chain(counted.iter().filter_map(due)).collect()
+    }
+
+    fn judges_absences(&self) -> bool {
+        let has_quorum = || self.has_quorum() || self.config.planted(Mutant::ExpiredByMinority);
+        self.consensus.votes_here() && self.members().is_gate_open() && self.is_member() && has_quorum()
+    }
+}
+
+impl Documents<'_> {
+    /// The names of the workers and the hosts on which a VM may run.
+    fn hosts_of_vms(&self) -> BTreeSet<String> {
+        let mut names = BTreeSet::new();
+        for view in self.state.visible_in("vms").filter_map(|(name, document)| self.show(name, document)) {
+            let running = view.fields.get("running_on").and_then(Json::as_array).into_iter().flatten();
+            names.extend(running.chain(view.fields.get("host")).filter_map(Json::as_str).map(str::to_owned));
+        }
+        let node_of = |worker: &String| {
+            let automatic = self.view(&format!("workers/{worker}"))?.fields.remove("automatic")?;
+            automatic["node"].as_str().map(str::to_owned)
+        };
+        let nodes = Vec::from_iter(names.iter().filter_map(node_of));
+        names.extend(nodes);
+        names
+    }
+}
+
+/// The writes for some of these absences. Also returns true if a member stays because a VM may still run on it.
+pub(in crate::engine) fn plan(
+    due: &[(NodeId, Absence)],
+    membership: MembershipView<'_>,
+    documents: Documents<'_>,
+) -> (Vec<(Address, Write)>, bool) {
+    let any_expires = due.iter().any(|(_, absence)| *absence == Absence::Expired);
+    let hosts = if any_expires { documents.hosts_of_vms() } else { BTreeSet::new() };
+    let (stays, written): (Vec<_>, Vec<_>) = due.iter().partition(|(node, absence)| {
+        *absence == Absence::Expired && membership.members().get(node).is_some_and(|it| hosts.contains(&it.name))
+    });
+    let write = |(node, absence): (NodeId, Absence)| {
+        let edits = match absence {
+            Absence::Lasts(ms) => vec![Edit::Set { field: ABSENT_MS.into(), value: ms.into() }],
+            Absence::Ended => vec![Edit::Unset { field: ABSENT_MS.into() }],
+            Absence::Expired => Departure::Expired.edits(),
+        };
+        Some((member::address(node).ok()?, Write::Edits(edits)))
+    };
+    (written.into_iter().take(WRITTEN_AT_ONCE).filter_map(write).collect(), !stays.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::engine::session::SessionToken;
+    use crate::engine::test_cluster::TestCluster;
+
+    const AFTER_MS: u64 = 40_000;
+
+    /// Three voters, and the member 3, which is cut off.
+    fn with_lost_member() -> TestCluster {
+        let mut world = TestCluster::new(3);
+        world.run(20_000);
+        let lost = world.join_as("lost");
+        world.nodes[lost].replica.config.expiry.after_ms = AFTER_MS;
+        world.announce(lost);
+        world.settle();
+        world.partition(&[3], &[0, 1, 2]);
+        world
+    }
+
+    fn has_expired(world: &TestCluster) -> bool {
+        world.replica(0).members().has_expired(&world.id(3))
+    }
+
+    #[test]
+    fn only_time_with_a_quorum_counts_and_a_restart_keeps_most_of_it() {
+        let mut world = with_lost_member();
+        world.run(AFTER_MS * 2 / 3);
+        world.partition(&[0], &[1, 2]);
+        world.partition(&[1], &[2]);
+        world.run(2 * AFTER_MS);
+        assert!(!has_expired(&world));
+        world.heal();
+        world.partition(&[3], &[0, 1, 2]);
+        (0..3).for_each(|node| world.restart(node, None));
+        world.run(AFTER_MS / 4);
+        assert!(!has_expired(&world));
+        world.run(AFTER_MS / 2);
+        assert!(has_expired(&world) && world.replica(0).membership().unreachable().is_empty());
+        assert_eq!(world.replica(3).members().present_len(), 4);
+    }
+
+    #[test]
+    fn a_return_starts_the_count_again() {
+        let mut world = with_lost_member();
+        world.run(AFTER_MS * 3 / 4);
+        world.heal();
+        world.run(5_000);
+        world.partition(&[3], &[0, 1, 2]);
+        world.run(AFTER_MS * 3 / 4);
+        assert!(!has_expired(&world));
+    }
+
+    #[test]
+    fn a_member_stays_while_a_vm_may_run_on_it() {
+        let mut world = with_lost_member();
+        world.edit(0, "vms/web", Edit::Add { field: "running_on".into(), value: json!("lost") });
+        world.run(2 * AFTER_MS);
+        assert!(!has_expired(&world));
+        world.edit(0, "vms/web", Edit::Remove { field: "running_on".into(), value: json!("lost") });
+        world.run(2 * AGAIN_MS);
+        assert!(has_expired(&world));
+    }
+
+    #[test]
+    fn an_expired_member_does_not_satisfy_a_token_of_stable_writes() {
+        let mut world = with_lost_member();
+        world.run(2 * AFTER_MS);
+        world.edit(0, "notes/a", Edit::Set { field: "n".into(), value: json!(1) });
+        world.run(60_000);
+        let (writer, stable) = (world.replica(0), world.replica(0).membership().stable());
+        assert_eq!(stable.get(writer.state().replica_table.slot(&writer.id()).unwrap()), writer.own_seq());
+        let mut shortened = SessionToken::of_write(&writer.id(), writer.own_seq());
+        writer.sessions().shorten_token(&mut shortened, &stable);
+        for token in [shortened, writer.sessions().token_of_all(&stable)] {
+            assert_eq!([1, 3].map(|node| world.replica(node).sessions().satisfies(&token)), [true, false]);
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Lets a VM outlive the quorum.
+//!
+//! With manual failover, nobody takes the VM from its host. So the supervisor needs no lease, and keeps the VM running
+//! while it cannot renew. Each change of the mode happens in the order that is safe:
+//!
+//! - **To manual.** The voters decide first. The supervisor learns it from a renewal, and only then ignores its lease.
+//! - **To auto.** The voters decide [`FailoverMode::BecomingAuto`], under which nobody takes the VM either. The
+//!   supervisor learns it from a renewal, heeds its lease again, and confirms that with its next renewal. It names the
+//!   change that it confirms, so a delayed renewal cannot confirm a later one.
+
+use std::sync::Mutex;
+
+use folkmoot_core::document::collections::VM_FAILOVER;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::consensus::{Decision, QuorumError};
+use folkmoot_core::engine::hooks::Mutant;
+use serde::Deserialize;
+use serde_json::{Map, Value as Json, json};
+
+use super::running::{ORDER_ATTEMPTS_MAX, address};
+use super::{FailoverMode, VmError, Vms};
+use crate::deciding::{DecideError, decide, read_decided};
+use crate::host::{Host, locked};
+use crate::leases::{Grant, LockError, NotRenewed, Renewer, read_lock};
+
+/// The mode in the fields of a VM. A value of a later version counts as manual, because that is safe.
+pub(super) fn mode_in(fields: &Map<String, Json>) -> FailoverMode {
+    let value = fields.get(VM_FAILOVER).filter(|value| !value.is_null());
+    value.map_or(FailoverMode::Auto, |value| FailoverMode::deserialize(value).unwrap_or(FailoverMode::Manual))
+}
+
+/// The decided field with this mode.
+pub(super) fn field(mode: FailoverMode) -> (String, Option<Json>) {
+    (VM_FAILOVER.to_owned(), (mode != FailoverMode::Auto).then(|| json!(mode)))
+}
+
+/// Version 0.2 would ignore the mode. The voters refuse its ballots about such a VM, but only if none of them is old.
+fn allows_manual(replica: &Replica) -> bool {
+    let voters = replica.ballots().voters().map(|voters| voters.nodes()).unwrap_or_default();
+    replica.membership().may_stay_silent() && replica.members().outdated().all(|node| !voters.contains(&node))
+}
+
+impl<H: Host> Vms<H> {
+    /// Fails if a VM cannot get this mode now.
+    pub fn check_failover(&self, mode: FailoverMode) -> Result<(), VmError> {
+        self.host.look(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?;
+        if mode != FailoverMode::Manual || self.host.look(allows_manual) { Ok(()) } else { Err(VmError::OldMembers) }
+    }
+
+    /// Asks a quorum to change the mode, also while the VM runs. Returns the decided mode, which is
+    /// [`FailoverMode::BecomingAuto`] until a supervisor has confirmed the end of manual failover.
+    pub async fn set_failover(&self, id: &str, wanted: FailoverMode) -> Result<FailoverMode, VmError> {
+        let address = address(id)?;
+        self.get(id)?;
+        self.check_failover(wanted)?;
+        for _ in 0..ORDER_ATTEMPTS_MAX {
+            let lock = read_lock(&self.host, address.as_str()).await?;
+            let (now, vm) = (mode_in(&read_decided(&self.host, &address).await?.fields), self.get(id)?);
+            let may_be_supervised = lock.held.as_ref().is_some_and(|held| {
+                vm.supervised_on.contains(&held.holder) || vm.runs_under(&held.holder, lock.token) != Some(true)
+            });
+            let next = match (wanted, now) {
+                (FailoverMode::Manual, _) => wanted,
+                _ if !may_be_supervised || self.host.planted(Mutant::AutoAtOnce) => FailoverMode::Auto,
+                (_, FailoverMode::Manual) => FailoverMode::BecomingAuto(self.host.draw().0 as u32),
+                _ => now,
+            };
+            let token = lock.held.is_some().then_some(lock.token);
+            let change = Decision { token, tests: vec![field(now)], set: vec![field(next)], ..Decision::default() };
+            match decide(&self.host, self.host.draw(), &address, &change).await {
+                Ok(_) => return Ok(next),
+                Err(DecideError::Held { .. } | DecideError::NotHolder { .. } | DecideError::Differs { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(DecideError::Quorum(QuorumError::Unknown).into())
+    }
+
+    /// Like [`Vms::renew`], for a supervisor. `followed` is the mode that the previous call has returned, or `Auto` at
+    /// first. Only while that is `Manual` may the VM run beyond its lease. Make one call at a time.
+    pub async fn renew_following(
+        &self,
+        id: &str,
+        token: u64,
+        followed: FailoverMode,
+    ) -> Result<(Grant<H::Time>, FailoverMode), VmError> {
+        let grant = self.renew(id, token).await?;
+        // This node may be behind. That is harmless here, because the supervisor goes on heeding its lease.
+        let is_wanted = |vm: super::Vm| vm.failover != FailoverMode::Auto && vm.supervised_on.contains(&grant.holder);
+        if followed == FailoverMode::Auto && !self.get(id).is_ok_and(is_wanted) {
+            return Ok((grant, followed));
+        }
+        let (address, read) = (address(id)?, Decision { token: Some(token), ..Decision::default() });
+        let mode = mode_in(&decide(&self.host, self.host.draw(), &address, &read).await?.fields);
+        if mode != followed || !matches!(mode, FailoverMode::BecomingAuto(_)) {
+            return Ok((grant, mode));
+        }
+        let confirm = Decision { tests: vec![field(mode)], set: vec![field(FailoverMode::Auto)], ..read };
+        let is_confirmed = decide(&self.host, self.host.draw(), &address, &confirm).await.is_ok();
+        Ok((grant, if is_confirmed { FailoverMode::Auto } else { mode }))
+    }
+}
+
+/// Renews the lease of a VM for its supervisor, and follows its mode.
+#[derive(Debug)]
+pub struct VmRenewer<H> {
+    vms: Vms<H>,
+    followed: Mutex<FailoverMode>,
+}
+
+impl<H> VmRenewer<H> {
+    /// Use it for one run of one VM.
+    pub fn new(vms: Vms<H>) -> Self {
+        Self { vms, followed: Mutex::default() }
+    }
+}
+
+impl<H: Host> Renewer for VmRenewer<H> {
+    type Time = H::Time;
+
+    fn time(&self) -> H::Time {
+        self.vms.host.clock()
+    }
+
+    fn wait_until(&self, at: H::Time) -> impl Future<Output = ()> + Send {
+        self.vms.host.sleep_until(at)
+    }
+
+    async fn renew(&self, name: &str, token: u64) -> Result<H::Time, NotRenewed> {
+        let (id, followed) = (name.split_once('/').map_or(name, |(_, id)| id), *locked(&self.followed));
+        match self.vms.renew_following(id, token, followed).await {
+            Ok((grant, mode)) => {
+                *locked(&self.followed) = mode;
+                Ok(grant.expires)
+            }
+            Err(VmError::Lock(error @ (LockError::NotHolder { .. } | LockError::Held { .. }))) => {
+                Err(NotRenewed::Refused(error))
+            }
+            Err(error) => Err(NotRenewed::Failed(LockError::Invalid(error.to_string()))),
+        }
+    }
+
+    fn is_lasting(&self) -> bool {
+        *locked(&self.followed) == FailoverMode::Manual
+    }
+
+    fn hides_loss(&self) -> bool {
+        self.vms.host.planted(Mutant::OwnerGoesOn)
+    }
+}

@@ -1,0 +1,37 @@
+// One worker: its capacity beside the measured hardware, its VMs and its tasks.
+
+import { BUSY, TIMED_REFRESH_MS, useAnswer } from '../api.js';
+import { link, withQuery } from '../route.js';
+import { bytes, pairs } from '../parts/text.js';
+import { badge, Card, documentLink, html, shown, Table } from '../parts/view.js';
+import { hostsOf, sizeOf, vmBadge, vmLink } from './vms.js';
+
+const VMS_MAX = 1000;
+const VM_COLUMNS = { VM: vmLink, State: vmBadge, Size: sizeOf };
+const TASK_COLUMNS = { Task: (id) => documentLink(`tasks/${id}`, id) };
+
+export function Worker({ id = '' }) {
+  const name = `workers/${id}`;
+  const worker = useAnswer(`v1/workers/${encodeURIComponent(id)}`, { watch: name, everyMs: TIMED_REFRESH_MS });
+  const vms = useAnswer(withQuery('v1/vms', { search: id, limit: VMS_MAX }), { watch: 'vms/', ...BUSY });
+  return shown(worker, (worker) => html`
+    <${Card} title=${[id, ' ', badge(worker.state)]} more=${[link('document', { name }), 'Document']}>
+      ${facts(worker)}
+    <//>
+    <div class="siblings">
+      <${Card} title="VMs">${shown(vms, ({ items }) => html`<${Table} label="VMs" columns=${VM_COLUMNS}
+        rows=${items.filter((vm) => hostsOf(vm).includes(id))} none="No VM runs on this worker." />`)}<//>
+      <${Card} title="Tasks">
+        <${Table} label="Tasks" columns=${TASK_COLUMNS} rows=${worker.running_tasks} none="This worker has no task." />
+      <//>
+    </div>`);
+}
+
+function facts({ capacity, figures = {}, labels }) {
+  const all = {
+    Capacity: pairs(capacity) || 'Not limited',
+    'Measured, not a limit': figures.cpu_count && `${figures.cpu_count} CPUs, ${bytes(figures.memory_total_bytes)}`,
+    Labels: pairs(labels),
+  };
+  return html`<dl>${Object.entries(all).map(([term, value]) => value && html`<dt>${term}</dt><dd>${value}</dd>`)}</dl>`;
+}

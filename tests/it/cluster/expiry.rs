@@ -1,0 +1,98 @@
+//! Hosts that do not return, and one that does.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, Http, LIMIT, eventually, stays, until};
+
+async fn names(http: &Http, path: &str, field: &str) -> Vec<String> {
+    let page = http.get(path).await.ok();
+    let items = page.get("items").unwrap_or(&page["members"]).as_array().unwrap();
+    let mut names = Vec::from_iter(items.iter().map(|item| item[field].as_str().unwrap().to_owned()));
+    names.sort();
+    names
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for the expiry"]
+async fn an_ephemeral_host_leaves_nothing_behind_and_a_lasting_one_keeps_its_drain() {
+    let mut cluster = Cluster::start(1).await;
+    for kind in ["--ephemeral", "--vote=off"] {
+        cluster.launch(cluster.next("sled").with(kind).with("--expire-after=5s").with("--host-report=on")).await;
+    }
+    cluster.all_joined().await;
+    let stays_here = cluster[0].http.clone();
+    for host in [1, 2] {
+        let http = &cluster[host].http;
+        http.ask("PUT", "/v1/instances/web/web", &[], json!({ "port": 80 })).await.ok();
+        http.shows(&format!("/v1/workers/node-{host}"), |worker| worker["alive"] == true).await;
+    }
+    for words in ["update node-1 --cpus 4", "capacity place node-1 job cpus=1", "capacity set shared cpus=8"] {
+        cluster[1].cli(&Vec::from_iter(["worker"].into_iter().chain(words.split(' ')))).await.ok();
+    }
+    cluster[1].cli(&["worker", "capacity", "place", "shared", "job", "cpus=1"]).await.ok();
+    cluster[2].cli(&["worker", "drain", "node-2"]).await.ok();
+    stays_here.put("notes/deleted", json!({})).await.ok();
+    cluster.agree().await;
+    cluster.partition(&[&[0], &[1], &[2]]).await;
+    cluster[1].http.put("notes/offline", json!({ "n": 1 })).await.ok();
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    stays_here.ask("DELETE", "/v1/docs/notes/deleted", &[], Value::Null).await.ok();
+
+    let left_over = async || {
+        let shared = stays_here.get("/v1/capacity/shared").await.ok();
+        let found = json!({
+            "members": names(&stays_here, "/v1/cluster", "name").await,
+            "workers": names(&stays_here, "/v1/workers", "id").await,
+            "instances": names(&stays_here, "/v1/docs/instances", "id").await,
+            "capacity": names(&stays_here, "/v1/capacity", "worker").await,
+            "free": shared["free"],
+            "alerts": stays_here.get("/v1/alerts").await.ok()["alerts"],
+        });
+        let wanted = json!({
+            "members": ["node-0"], "workers": [], "instances": ["web/node-2/web"], "capacity": ["shared"],
+            "free": { "cpus": 7 }, "alerts": [],
+        });
+        if found == wanted { Ok(()) } else { Err(found.to_string()) }
+    };
+    until("both hosts have expired", 2 * LIMIT, left_over).await;
+    assert_eq!(names(&stays_here, "/v1/instances", "node").await, [""; 0]);
+
+    cluster.heal().await;
+    for host in [1, 2] {
+        cluster.restart(host).await;
+    }
+    cluster.all_joined().await;
+    let both = ["node-1", "node-2"];
+    eventually("the instances", async || names(&stays_here, "/v1/instances", "node").await, |it| *it == both).await;
+    eventually("the workers", async || names(&stays_here, "/v1/workers", "id").await, |it| *it == both).await;
+    cluster.agree().await;
+    for node in cluster.running() {
+        assert_eq!(names(&node.http, "/v1/docs/notes", "id").await, ["offline"]);
+    }
+    assert_eq!(stays_here.get("/v1/workers/node-2").await.ok()["status"], "draining");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_new_host_gets_neither_the_instances_nor_the_drain_of_one_that_has_left() {
+    let mut cluster = Cluster::start(1).await;
+    let launch = cluster.next("sled").with("--host-report=on");
+    cluster.launch(launch.clone()).await;
+    cluster.all_joined().await;
+    cluster[1].http.ask("PUT", "/v1/instances/web/web", &[], json!({ "port": 80 })).await.ok();
+    cluster[1].http.shows("/v1/workers/node-1", |worker| worker["alive"] == true).await;
+    cluster[1].cli(&["worker", "drain", "node-1"]).await.ok();
+    cluster[1].cli(&["members", "leave", "--yes"]).await.ok();
+    cluster[1].ended(LIMIT).await;
+    std::fs::remove_dir_all(&launch.data_dir).unwrap();
+
+    let new = launch.start().await;
+    cluster[0].http.shows("/v1/workers/node-1", |worker| worker["state"] == "active").await;
+    for http in [&cluster[0].http, &new.http] {
+        eventually("no instance", async || names(http, "/v1/docs/instances", "id").await, Vec::is_empty).await;
+    }
+    stays(Duration::from_secs(2), async || assert!(names(&cluster[0].http, "/v1/instances", "id").await.is_empty()))
+        .await;
+}
