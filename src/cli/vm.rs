@@ -261,7 +261,9 @@ async fn await_stop(client: &Client, mut vm: Vm, output: Output) -> Result<Vm, E
         output.say(format!("waiting until the supervisor has stopped VM {id}"));
         // The supervisor reports the stop first, and then releases the VM.
         let is_ordered = |vm: &Vm| vm.keep_stopped || vm.migration.is_some();
-        while vm.host == host && is_ordered(&vm) && vm.stale.is_empty() {
+        // With manual failover, a lost host keeps the VM.
+        let is_lost = |vm: &Vm| !vm.failover.is_auto() && vm.condition.is_failing();
+        while vm.host == host && is_ordered(&vm) && vm.stale.is_empty() && !is_lost(&vm) {
             tokio::time::sleep(LOOK).await;
             vm = client.vms().get(&id).await?;
         }
@@ -297,7 +299,8 @@ fn end(id: &str, worker: &str, stopped: &VmStopped, host: Option<&str>) -> Strin
 fn cells(vm: &Vm) -> [String; 4] {
     let lease = (vm.lease == Some(LeaseState::Unknown)).then_some("lease unknown");
     let kept = vm.keep_stopped.then_some(if vm.host.is_some() { "stopping" } else { "kept stopped" });
-    let manual = (!vm.failover.is_auto()).then_some("manual failover");
+    let manual = if vm.unreachable_hosts.is_empty() { "manual failover" } else { "manual failover, host UNREACHABLE" };
+    let manual = Some(manual).filter(|_| !vm.failover.is_auto());
     let notes: Vec<&str> = vm.split.then_some("SPLIT").into_iter().chain(kept).chain(manual).chain(lease).collect();
     [vm.id.clone(), word_of(&json!(vm.power)), vm.host.clone().unwrap_or_default(), notes.join(", ")]
 }

@@ -60,6 +60,11 @@ impl<H: Host> Capacities<H> {
         Ok(escrow)
     }
 
+    /// Asks a quorum to end all limits, rights and reservations of a worker that no longer exists.
+    pub async fn clear(&self, worker: &str) -> Result<(), CapacityError> {
+        self.decide(worker, |_, _| Ok(Escrow::default())).await.map(drop)
+    }
+
     /// Like [`Capacities::read`]. If the worker has only declared a capacity so far, a quorum first makes that its limits.
     pub async fn read_enforced(&self, worker: &str) -> Result<Capacity, CapacityError> {
         let (read, address) = (self.read(worker), address(worker)?);

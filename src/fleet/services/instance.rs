@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 pub use folkmoot_base::instances::{Instance, InstanceCheck, InstanceHealth, InstanceSpec};
+use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::{Address, Document, Edit, Write};
 use folkmoot_core::engine::Replica;
 use serde::{Deserialize, Serialize};
@@ -102,9 +103,20 @@ pub fn read(replica: &Replica, document: &str) -> Option<Instance> {
 
 /// True if the member that has registered the instance is gone, and a new host with its name must not get it.
 pub fn is_orphaned(replica: &Replica, document: &Document) -> bool {
-    let entries = document.cells_of("spec").flat_map(|cell| cell.valued());
-    let mut owners = entries.map(|entry| replica.state().replica_table.id(entry.dot.slot()).node).peekable();
+    let mut owners = owners(replica, document).peekable();
     owners.peek().is_some() && owners.all(|node| node != replica.id().node && replica.members().has_no_heir(&node))
+}
+
+/// True if an earlier host with the name of this node has registered the instance.
+pub fn is_inherited(replica: &Replica, instance: &Instance) -> bool {
+    let stored = document(instance).ok().and_then(|address| replica.state().document(address.as_str()));
+    stored.is_some_and(|stored| owners(replica, stored).any(|node| node != replica.id().node))
+}
+
+/// An instance belongs to the node that has written its definition.
+fn owners(replica: &Replica, document: &Document) -> impl Iterator<Item = NodeId> {
+    let entries = document.cells_of("spec").flat_map(|cell| cell.valued());
+    entries.map(|entry| replica.state().replica_table.id(entry.dot.slot()).node)
 }
 
 /// The address of its document.
@@ -127,8 +139,13 @@ pub fn register(mut instance: Instance, old: Option<&Instance>) -> Result<Vec<(A
         return Ok(Vec::new());
     }
     let definition = [set("service", &instance.service), set("node", &instance.node), set("spec", &instance.spec)];
-    let edits = definition.into_iter().chain(health_edits(&instance)).collect();
-    let mut writes = vec![(document(&instance)?, Write::Upsert(edits))];
+    let fields = definition.into_iter().chain(health_fields(&instance));
+    let write = match old {
+        Some(_) => Write::Upsert(fields.map(edit).collect()),
+        // It also writes the values that are there already, and so makes this node the owner.
+        None => Write::Put(fields.collect()),
+    };
+    let mut writes = vec![(document(&instance)?, write)];
     if let Some(old) = old.filter(|old| old.service != instance.service) {
         writes.push((document(old)?, Write::Delete));
     }
@@ -155,7 +172,7 @@ pub fn publish(
     let health = health_event(old.health, status.health).map(|kind| event(kind, status.answer));
     let breaker = breaker_event(old.breaker, status.breaker).map(|kind| event(kind, None));
     let mut edits = append(replica, &address, &Vec::from_iter([earlier, health, breaker].into_iter().flatten()));
-    edits.extend(health_edits(&stored));
+    edits.extend(health_fields(&stored).map(edit));
     Some((address, Write::Edits(edits)))
 }
 
@@ -164,7 +181,7 @@ fn subjects(instance: &Instance) -> impl Iterator<Item = Result<Check, String>> 
     instance.spec.checks.iter().zip(instance.check_ids()).map(|(check, id)| check.probe.clone().ok_or(id))
 }
 
-fn health_edits(instance: &Instance) -> [Edit; 6] {
+fn health_fields(instance: &Instance) -> [(String, Json); 6] {
     [
         set("available", instance.status.is_passing()),
         set("health", instance.status.health),
@@ -223,8 +240,12 @@ impl InstanceBreaker {
     }
 }
 
-fn set(field: &str, value: impl Serialize) -> Edit {
-    Edit::Set { field: field.to_owned(), value: json!(value) }
+fn set(field: &str, value: impl Serialize) -> (String, Json) {
+    (field.to_owned(), json!(value))
+}
+
+fn edit((field, value): (String, Json)) -> Edit {
+    Edit::Set { field, value }
 }
 
 fn is_word(text: &str) -> bool {

@@ -206,6 +206,17 @@ pub enum VmError {
         /// Its fencing token.
         token: u64,
     },
+    /// The VM has manual failover, and its supervisor is not silent yet.
+    #[error(
+        "the supervisor of VM `{id}` on `{worker}` has answered in the last seconds. If that host is lost, try again \
+         in 15 s. If it runs, stop the VM with `folkmoot vm stop {id}`"
+    )]
+    NotSilent {
+        /// The name of the VM.
+        id: String,
+        /// The name of that worker.
+        worker: String,
+    },
     /// A member would ignore manual failover.
     #[error("manual failover needs this version on all members: upgrade those that `folkmoot status` names")]
     OldMembers,

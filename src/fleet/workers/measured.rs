@@ -54,9 +54,8 @@ pub fn report(
     let mut worker = known.as_ref().map(|fields| worker_of(address.id(), fields, true));
     let earlier_node = worker.as_ref().and_then(|worker| worker.node.as_ref()?.parse().ok());
     // The drain of an earlier host with this name is not meant for this one.
-    worker.take_if(|_| {
-        earlier_node.is_some_and(|node| node != replica.id().node && replica.members().has_no_heir(&node))
-    });
+    let is_unrelated = |node| replica.members().has_no_heir(&node) || replica.members().is_ephemeral(&node);
+    worker.take_if(|_| earlier_node.is_some_and(|node| node != replica.id().node && is_unrelated(node)));
     edits.chain(if is_first { arrive(worker.as_ref()) } else { None }).collect()
 }
 

@@ -9,8 +9,9 @@ use folkmoot_core::document::Address;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacity, CapacityError, Escrow, Placed};
 pub use folkmoot_fleet::capacity::{Reclaimed, Released};
+use folkmoot_fleet::workers::declared_capacity;
 use folkmoot_fleet::{Host, capacity, vms};
-use serde_json::{Map, Value as Json};
+use serde_json::{Map, Value as Json, json};
 
 use crate::data::DataNode;
 use crate::data::import::ImportError;
@@ -45,6 +46,18 @@ impl Capacities {
         let items = items.iter();
         let read = items.map(|(worker, shown)| Capacity::of(worker, &shown.view.fields, !shown.stale.is_empty()));
         Ok((read.filter_map(Result::ok).collect(), next))
+    }
+
+    /// Like [`Capacities::read`], but also shows the capacity of a worker that has no reservation yet.
+    pub fn show(&self, worker: &str) -> Result<Capacity, CapacityError> {
+        let declared = self.0.host.look(|replica| declared_capacity(replica, worker));
+        match self.read(worker) {
+            Err(CapacityError::NoWorker(_)) if !declared.0.is_empty() => {
+                let fields = Map::from_iter([(capacity::ESCROW.to_owned(), json!({ "limits": declared }))]);
+                Capacity::of(worker, &fields, false)
+            }
+            read => read,
+        }
     }
 
     /// Asks a quorum to set the limits of a worker. The limits must not be lower than the amounts that are already

@@ -4,8 +4,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use folkmoot_core::document::Document;
-use folkmoot_core::engine::Replica;
+use folkmoot_core::document::{Address, Document, Write};
+use folkmoot_core::engine::write::WriteError;
+use folkmoot_core::engine::{Awaited, Now, Replica};
 use folkmoot_fleet::services::{INSTANCES, instance};
 use folkmoot_fleet::{Host, capacity, workers};
 
@@ -47,6 +48,13 @@ pub(crate) async fn remove_leftovers(node: DataNode) {
 
 /// Returns true if nothing was left over. Otherwise the next sweep checks that it is gone.
 async fn sweep(node: &DataNode) -> bool {
+    // The voters keep rights and reservations apart from the document. A later host with this name would get them.
+    let capacities = capacity::Capacities::on(node.clone());
+    for (worker, _) in node.documents(capacity::COLLECTION, None).collect::<Vec<_>>() {
+        if node.look(|replica| has_ended(replica, &worker)) && capacities.clear(&worker).await.is_err() {
+            return false;
+        }
+    }
     for (collection, is_left_over) in SWEEPS {
         let (mut after, is_clean) = (None::<String>, AtomicBool::new(true));
         loop {
@@ -56,7 +64,7 @@ async fn sweep(node: &DataNode) -> bool {
                 is_clean.fetch_and(step.selected.is_empty(), Ordering::Relaxed);
                 step
             };
-            after = sweep_step(node, select, Replica::expire);
+            after = sweep_step(node, select, delete);
             if after.is_none() {
                 break;
             }
@@ -67,6 +75,12 @@ async fn sweep(node: &DataNode) -> bool {
         }
     }
     true
+}
+
+/// After an expiry mark, the next host with this name would bring the old fields back.
+fn delete(replica: &mut Replica, addresses: &[Address], now: Now) -> Result<(), WriteError> {
+    let writes = Vec::from_iter(addresses.iter().map(|address| (address.clone(), Write::Delete)));
+    replica.write(&writes, Awaited::Here, now).map(drop)
 }
 
 /// True if the worker is the host of an ephemeral member that is gone.

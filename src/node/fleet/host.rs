@@ -1,10 +1,11 @@
 //! Measures this host every two seconds, and keeps it listed as the worker `workers/<name>`.
 
 use folkmoot_core::document::{Address, Write};
+use folkmoot_core::engine::Replica;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::presence::Presence;
-use folkmoot_fleet::workers::COLLECTION;
 use folkmoot_fleet::workers::measured::{self, EVERY};
+use folkmoot_fleet::workers::{COLLECTION, node_of};
 use serde_json::{Value as Json, json};
 use sysinfo::{Disks, System};
 
@@ -13,6 +14,9 @@ use crate::runtime::supervisor::run_blocking;
 
 /// The disks are measured only each time of so many, because the list of mounts can be long.
 const DISKS_EVERY: usize = 5;
+
+/// The number of reports that wait for the removal of an earlier worker.
+const REMOVAL_WAITS_MAX: usize = 8;
 
 type Values = Vec<(&'static str, Json)>;
 
@@ -27,10 +31,14 @@ pub(crate) async fn report(node: DataNode) {
         Err(error) => return tracing::warn!(%error, "cannot measure this host, so it is not reported"),
     };
     let (mut disk, mut round, mut is_starting) = (Vec::new(), 0_usize, true);
+    let mut waits = 0..REMOVAL_WAITS_MAX;
     let mut due = tokio::time::interval(EVERY);
     while node.tick(&mut due).await {
         // The first report must know what the cluster has about a worker of this name.
         if !node.inner.wait_until(EVERY, || node.look(|replica| replica.membership().has_data())).await {
+            continue;
+        }
+        if is_starting && waits.next().is_some() && node.look(awaits_removal) {
             continue;
         }
         if round.is_multiple_of(DISKS_EVERY) {
@@ -49,6 +57,12 @@ pub(crate) async fn report(node: DataNode) {
             Err(error) => tracing::debug!(%error, "cannot write the report of this host"),
         }
     }
+}
+
+/// True if the worker with this node's name still belongs to another, ephemeral member. It is removed in a moment.
+fn awaits_removal(replica: &Replica) -> bool {
+    let earlier = node_of(replica, &replica.config().name).filter(|node| *node != replica.id().node);
+    earlier.is_some_and(|node| replica.members().is_ephemeral(&node))
 }
 
 /// Reads only files of the kernel that are in memory. Values that the host does not provide are left out.

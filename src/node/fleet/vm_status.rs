@@ -70,8 +70,13 @@ impl<'a> Hosts<'a> {
     }
 
     fn status(&mut self, vm: vms::Vm) -> Vm {
-        let unreachable =
-            vm.host.iter().chain(&vm.running_on).filter(|host| self.is_unreachable(host)).cloned().collect();
+        // No voter takes back a VM with manual failover, so other members never see that its lease has ended.
+        let (is_manual, workers) = (!vm.failover.is_auto(), Workers::of(self.node));
+        let is_silent = |host: &String| {
+            is_manual && vm.supervised_on.contains(host) && workers.get(host).is_ok_and(|worker| !worker.alive)
+        };
+        let hosts = vm.host.iter().chain(&vm.running_on);
+        let unreachable = hosts.filter(|host| self.is_unreachable(host) || is_silent(host)).cloned().collect();
         status_of(vm, unreachable)
     }
 

@@ -184,11 +184,14 @@ impl Vms {
     /// Like [`Vms::stop`]. A supervisor calls this when no process of the VM is left.
     pub async fn stop_as(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
         // Nobody takes such a VM back, so the word of a person stands in for that of a silent supervisor.
-        let is_lost = |vm: Vm| {
-            let is_silent = || !Workers::of(&self.0.host).get(worker).is_ok_and(|worker| worker.alive);
-            !vm.failover.is_auto() && (vm.is_expired() || is_silent())
+        let is_its_run = |vm: &Vm| vm.supervised_on.contains(worker) && vm.runs_under(worker, token) == Some(true);
+        let is_answering = || Workers::of(&self.0.host).get(worker).is_ok_and(|worker| worker.alive);
+        let caller = match self.get(id).ok().filter(|vm| caller == VmCaller::Other && !vm.failover.is_auto()) {
+            Some(vm) if !is_its_run(&vm) || vm.host.as_deref() != Some(worker) => caller,
+            Some(vm) if vm.is_expired() || !is_answering() => VmCaller::Supervisor,
+            Some(_) => return Err(VmError::NotSilent { id: id.to_owned(), worker: worker.to_owned() }),
+            None => caller,
         };
-        let caller = if self.get(id).is_ok_and(is_lost) { VmCaller::Supervisor } else { caller };
         self.0.stop_as(caller, id, worker, token).await
     }
 

@@ -69,7 +69,7 @@ async fn list(req: ApiRequest) -> HandlerResult<Capacities> {
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Capacity> {
-    Ok(capacity_of(req.node.capacity().read(req.name())?))
+    Ok(capacity_of(req.node.capacity().show(req.name())?))
 }
 
 async fn set(req: ApiRequest, limits: Amounts) -> HandlerResult<Capacity> {

@@ -232,6 +232,7 @@ impl From<VmError> for Problem {
                 Kind::NotHolder,
                 format!("{said}. `folkmoot vm show` lists the valid tokens under `running_under`"),
             ),
+            VmError::NotSilent { .. } => Self::new(Kind::Held, format!("{said}; nothing was changed")),
             VmError::KeptStopped(_) => Self::new(Kind::KeptStopped, said),
             VmError::Withheld(_) => Self::new(Kind::Drained, said),
             VmError::Address(error) => error.into(),

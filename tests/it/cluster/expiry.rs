@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Http, LIMIT, eventually, stays, until};
+use crate::harness::{Cluster, Http, LIMIT, Node, eventually, stays, until};
 
 async fn names(http: &Http, path: &str, field: &str) -> Vec<String> {
     let page = http.get(path).await.ok();
@@ -95,4 +95,39 @@ async fn a_new_host_gets_neither_the_instances_nor_the_drain_of_one_that_has_lef
     }
     stays(Duration::from_secs(2), async || assert!(names(&cluster[0].http, "/v1/instances", "id").await.is_empty()))
         .await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_new_host_with_the_name_of_an_ephemeral_one_has_only_what_it_registers_itself() {
+    let mut cluster = Cluster::start(1).await;
+    let launch = cluster.next("sled").with("--ephemeral").with("--host-report=on");
+    cluster.launch(launch.clone()).await;
+    cluster.all_joined().await;
+    let register = async |http: &Http, id: &str| {
+        http.ask("PUT", &format!("/v1/instances/web/{id}"), &[], json!({ "port": 80 })).await.ok();
+    };
+    register(&cluster[1].http, "again").await;
+    register(&cluster[1].http, "old").await;
+    cluster[1].http.shows("/v1/workers/node-1", |worker| worker["alive"] == true).await;
+    let worker = async |node: &Node, words: &str| {
+        node.cli(&Vec::from_iter(["worker"].into_iter().chain(words.split(' ')))).await.ok();
+    };
+    for words in ["update node-1 --cpus 4", "capacity place node-1 old cpus=3", "drain node-1"] {
+        worker(&cluster[1], words).await;
+    }
+    cluster.agree().await;
+    cluster[1].kill();
+    std::fs::remove_dir_all(&launch.data_dir).unwrap();
+
+    let new = launch.start().await;
+    new.http.shows("/v1/docs/instances/web/node-1/again", |_| true).await;
+    register(&new.http, "again").await;
+    let stored = async || names(&cluster[0].http, "/v1/docs/instances", "id").await;
+    eventually("one instance", &stored, |ids| ids.len() < 2).await;
+    assert_eq!(stored().await, ["web/node-1/again"]);
+    new.http.shows("/v1/workers/node-1", |worker| worker["node"] == new.id() && worker["state"] == "active").await;
+    for words in ["update node-1 --cpus 4", "capacity show node-1", "capacity place node-1 new cpus=4"] {
+        worker(&new, words).await;
+    }
 }

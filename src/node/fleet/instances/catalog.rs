@@ -49,6 +49,8 @@ pub(super) struct Catalog {
     empty_index: u64,
     /// How often this node had expired at the last update.
     own_expiries: u64,
+    /// The documents that are no instance now. The return of their member can change that.
+    unread: BTreeSet<Arc<str>>,
 }
 
 #[derive(Debug, Default)]
@@ -105,25 +107,27 @@ impl Catalog {
         let changed = self.positions.as_mut().and_then(|(instances, members)| {
             Some((changed(node, instances, PREFIX)?, changed(node, members, "members/")?))
         });
-        let Some((instances, members)) = changed else { return self.read_all(node) };
+        let Some((mut instances, members)) = changed else { return self.read_all(node) };
         if !members.is_empty() {
             self.read_hosts(node);
+            instances.append(&mut self.unread);
         }
         instances.into_iter().for_each(|name| self.read(node, name));
     }
 
-    /// The cluster removes the instances of an ephemeral member that has expired, but the programs still run.
-    fn register_again(&mut self, node: &DataNode) {
+    /// The cluster removes the instances of an ephemeral member that has expired, but the programs still run. Returns
+    /// true if this node has just learned of its expiry.
+    fn register_again(&mut self, node: &DataNode) -> bool {
         let (expiries, is_ephemeral) =
             node.look(|replica| (replica.membership().own_expiries(), replica.config().expiry.is_ephemeral));
         if std::mem::replace(&mut self.own_expiries, expiries) == expiries || !is_ephemeral {
-            return;
+            return false;
         }
-        for writes in self.own.all().filter_map(|own| instance::register(own, None).ok()) {
-            if let Err(error) = node.write_by(|_| writes) {
-                return tracing::error!(%error, "cannot register the instances of this node again");
-            }
+        let mut writes = self.own.all().filter_map(|own| instance::register(own, None).ok());
+        if let Err(error) = writes.try_for_each(|writes| node.write_by(|_| writes)) {
+            tracing::error!(%error, "cannot register the instances of this node again");
         }
+        true
     }
 
     pub fn read_hosts(&mut self, node: &DataNode) {
@@ -153,7 +157,15 @@ impl Catalog {
     }
 
     fn read(&mut self, node: &DataNode, name: Arc<str>) {
-        let new = node.look(|replica| instance::read(replica, &name)).map(Arc::new);
+        let (is_visible, new) = node.look(|it| (it.state().is_visible(&name), instance::read(it, &name).map(Arc::new)));
+        // The catch-up that has removed this document may have come during this update.
+        if new.is_none() && self.register_again(node) {
+            return self.read(node, name);
+        }
+        match is_visible && new.is_none() {
+            true => self.unread.insert(name.clone()),
+            false => self.unread.remove(&name),
+        };
         let service = name.split('/').nth(1).unwrap_or_default().to_ascii_lowercase();
         let old = self.services.get(&service).and_then(|group| group.instances.get(&name));
         if old == new.as_ref() {

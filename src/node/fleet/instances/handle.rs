@@ -189,6 +189,8 @@ impl Instances {
         if old.is_none() && self.catalog().own.count() >= INSTANCES_MAX {
             return refuse(format!("a node can have {INSTANCES_MAX} instances: remove one with `folkmoot service rm`"));
         }
+        let is_inherited = self.node.look(|replica| instance::is_inherited(replica, &instance));
+        let old = old.filter(|old| !is_inherited || old.service != instance.service);
         let writes = instance::register(instance, old.as_ref())?;
         Ok(self.node.write_by(|_| writes)?)
     }

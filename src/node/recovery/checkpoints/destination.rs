@@ -14,6 +14,7 @@ use std::time::SystemTime;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::error::{CheckpointsError, Result};
 use super::threads::{LONG, SHORT, Threads};
@@ -217,7 +218,9 @@ pub(super) async fn gather(pieces: &mut Pieces<'_>, len: usize) -> io::Result<Ve
 
 fn check_mount(dir: &Path, file: &Path) -> io::Result<()> {
     let dir = std::path::absolute(dir)?;
-    let existing = dir.ancestors().filter_map(|path| Some((path, fs::metadata(path).ok()?.dev())));
+    // A bind mount can have the device of its parent. Linux before 5.8 has no mount ids.
+    let mount_id = |path| statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).map_or(0, |file| file.stx_mnt_id);
+    let existing = dir.ancestors().filter_map(|path| Some((path, (fs::metadata(path).ok()?.dev(), mount_id(path)))));
     let existing = Vec::from_iter(existing);
     let mount = existing.chunk_by(|a, b| a.1 == b.1).next().and_then(<[_]>::last).map_or(&*dir, |(path, _)| *path);
     let known = fs::read(file).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes)));

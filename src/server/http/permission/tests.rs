@@ -30,7 +30,7 @@ const WRITE: &str = "addService removeService registerInstance removeInstance he
     releaseCacheLease publishWorkerMetrics updateQueue retryQueue \
     putDocument patchDocument deleteDocument writeBatch importDocuments restoreDocuments \
     resolveConflict acquireLock renewLock releaseLock createVm runVm renewVm stopVm migrateVm growVmDisk snapshotVm \
-    keepVmStopped startVm beatVm \
+    keepVmStopped startVm beatVm setVmFailover \
     createTask claimTask renewTask giveTaskBack startTask progressTask completeTask failTask cancelTask retryTask \
     pushTask claimFromQueue joinAgent changeAgent leaveAgent registerWorker updateWorker leaveWorker \
     heartbeatWorker drainWorker undrainWorker setCapacity place releasePlacement giveBackCapacity addKnowledge";

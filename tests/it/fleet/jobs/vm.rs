@@ -213,12 +213,15 @@ async fn with_manual_failover_a_vm_outlives_the_quorum_and_only_a_person_moves_i
 
     site.cli("vm failover manual ID").await.ok();
     tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(site.cli("vm stop ID --worker ash --token 1").await.failed(6).contains("try again"));
     // The host dies: nothing on it reports the stop.
     ash.signal(Signal::STOP);
     site.line("ash.pids").await.split_whitespace().rev().for_each(kill);
     site.cluster[0].http.shows("/v1/vms/manual", |vm| vm["condition"] == "expired").await;
     stays(Duration::from_secs(4), async || assert!(!site.has_guest())).await;
-    site.cli("rm vms/ID").await.failed(5);
+    site.cli("rm vms/ID").await.failed(6);
+    assert!(site.cli("vm stop ID").await.failed(1).contains("may still run on ash"));
+    site.cli("vm start ID").await.ok();
     site.cli("vm stop ID --worker ash --token 1").await.ok();
     text(&oak, "starts").await;
     site.runs_on(&["oak"]).await;
