@@ -96,12 +96,13 @@ impl Presence {
         Due { presence: self, edits }
     }
 
-    /// Also removes the keys that are needless now, so that the map stays small.
+    /// Also removes the keys that are needless now, so that the map stays small. The own key is one of them: an earlier
+    /// start may have written the same value, and then setting it would write nothing.
     fn appearance(self, replica: &Replica, name: &str) -> Vec<Edit> {
         let (field, own) = (self.nodes.to_owned(), replica.id().node.to_string());
         let known = replica.view(name).and_then(|mut view| view.fields.remove(self.nodes));
         let is_needless = |(node, value): &(&String, &Json)| {
-            **node != own && (**value != true || !node.parse().is_ok_and(|node| replica.members().is_present(&node)))
+            **node == own || **value != true || !node.parse().is_ok_and(|node| replica.members().is_present(&node))
         };
         let needless = known.iter().filter_map(Json::as_object).flatten().filter(is_needless);
         let mut edits =

@@ -113,6 +113,16 @@ pub fn is_inherited(replica: &Replica, instance: &Instance) -> bool {
     stored.is_some_and(|stored| owners(replica, stored).any(|node| node != replica.id().node))
 }
 
+/// Lets the writes of [`register`] write the definition even if it is there already. This node then owns the instance.
+pub fn own(replica: &Replica, mut writes: Vec<(Address, Write)>) -> Vec<(Address, Write)> {
+    for (address, write) in &mut writes {
+        if let (true, Write::Upsert(edits)) = (replica.state().is_visible(address.as_str()), write) {
+            edits.insert(0, Edit::Unset { field: "spec".into() });
+        }
+    }
+    writes
+}
+
 /// An instance belongs to the node that has written its definition.
 fn owners(replica: &Replica, document: &Document) -> impl Iterator<Item = NodeId> {
     let entries = document.cells_of("spec").flat_map(|cell| cell.valued());
@@ -139,13 +149,8 @@ pub fn register(mut instance: Instance, old: Option<&Instance>) -> Result<Vec<(A
         return Ok(Vec::new());
     }
     let definition = [set("service", &instance.service), set("node", &instance.node), set("spec", &instance.spec)];
-    let fields = definition.into_iter().chain(health_fields(&instance));
-    let write = match old {
-        Some(_) => Write::Upsert(fields.map(edit).collect()),
-        // It also writes the values that are there already, and so makes this node the owner.
-        None => Write::Put(fields.collect()),
-    };
-    let mut writes = vec![(document(&instance)?, write)];
+    let edits = definition.into_iter().chain(health_edits(&instance)).collect();
+    let mut writes = vec![(document(&instance)?, Write::Upsert(edits))];
     if let Some(old) = old.filter(|old| old.service != instance.service) {
         writes.push((document(old)?, Write::Delete));
     }
@@ -172,7 +177,7 @@ pub fn publish(
     let health = health_event(old.health, status.health).map(|kind| event(kind, status.answer));
     let breaker = breaker_event(old.breaker, status.breaker).map(|kind| event(kind, None));
     let mut edits = append(replica, &address, &Vec::from_iter([earlier, health, breaker].into_iter().flatten()));
-    edits.extend(health_fields(&stored).map(edit));
+    edits.extend(health_edits(&stored));
     Some((address, Write::Edits(edits)))
 }
 
@@ -181,7 +186,7 @@ fn subjects(instance: &Instance) -> impl Iterator<Item = Result<Check, String>> 
     instance.spec.checks.iter().zip(instance.check_ids()).map(|(check, id)| check.probe.clone().ok_or(id))
 }
 
-fn health_fields(instance: &Instance) -> [(String, Json); 6] {
+fn health_edits(instance: &Instance) -> [Edit; 6] {
     [
         set("available", instance.status.is_passing()),
         set("health", instance.status.health),
@@ -240,12 +245,8 @@ impl InstanceBreaker {
     }
 }
 
-fn set(field: &str, value: impl Serialize) -> (String, Json) {
-    (field.to_owned(), json!(value))
-}
-
-fn edit((field, value): (String, Json)) -> Edit {
-    Edit::Set { field, value }
+fn set(field: &str, value: impl Serialize) -> Edit {
+    Edit::Set { field: field.to_owned(), value: json!(value) }
 }
 
 fn is_word(text: &str) -> bool {

@@ -41,14 +41,25 @@ async fn hosts_workers_agents_and_services_stay_alive_without_a_write() {
         .ok();
         here.ask("PATCH", "/v1/tasks/build/agents/ada", &[], json!({})).await.ok();
     };
-    until("all are listed", LIMIT, async || {
+    let all_are_listed = async || {
         beat().await;
         let service = there.get("/v1/services/db").await;
         let is_available = service.status == 200 && service.ok()["available"] == true;
         let listed = alive(&there).await.len();
         if is_available && listed == 9 { Ok(()) } else { Err(format!("{listed} workers")) }
-    })
-    .await;
+    };
+    until("all are listed", LIMIT, &all_are_listed).await;
+    // Until the gate opens, hosts write their measurements.
+    there.shows("/v1/docs/workers/node-5", |worker| worker["fields"]["present_at"].is_object()).await;
+    // A new start finds the records of the earlier one.
+    cluster[5].kill();
+    cluster.restart(5).await;
+    until("all are listed again", LIMIT, &all_are_listed).await;
+    there.shows("/v1/services/db", |it| it["last_check"]["repeats"] == true).await;
+    there.shows("/v1/workers/node-5", |worker| worker["alive"] == true).await;
+    // The service is checked within a second, and the host is measured within two.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    beat().await;
 
     let fields = async || {
         let mut fields = Vec::new();
@@ -58,8 +69,6 @@ async fn hosts_workers_agents_and_services_stay_alive_without_a_write() {
         }
         fields
     };
-    // Until the gate opens, hosts write their measurements.
-    there.shows("/v1/docs/workers/node-5", |worker| worker["fields"]["present_at"].is_object()).await;
     cluster.agree().await;
     let before = fields().await;
     stays(Duration::from_secs(16), async || {

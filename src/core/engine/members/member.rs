@@ -219,7 +219,7 @@ impl Member {
         let departure = [Departure::Resigned, Departure::Expired].into_iter().find(|it| it.name() == text(DEPARTURE));
         Self {
             name: text("name"),
-            // A start writes the status too. But the member stays expired until it has seen that, and so has caught up.
+            // Even if the member has written its status meanwhile, it stays expired until it has caught up.
             left: text("status") == "left" || departure == Some(Departure::Expired) && number(gate::LEVEL) > 0,
             departure: departure.unwrap_or_default(),
             expiry: Expiry { after_ms, is_ephemeral: view.fields.get(EPHEMERAL) == Some(&Json::Bool(true)) },

@@ -124,7 +124,7 @@ impl Catalog {
             return false;
         }
         let mut writes = self.own.all().filter_map(|own| instance::register(own, None).ok());
-        if let Err(error) = writes.try_for_each(|writes| node.write_by(|_| writes)) {
+        if let Err(error) = writes.try_for_each(|writes| node.write_by(|replica| instance::own(replica, writes))) {
             tracing::error!(%error, "cannot register the instances of this node again");
         }
         true

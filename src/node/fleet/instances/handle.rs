@@ -192,7 +192,7 @@ impl Instances {
         let is_inherited = self.node.look(|replica| instance::is_inherited(replica, &instance));
         let old = old.filter(|old| !is_inherited || old.service != instance.service);
         let writes = instance::register(instance, old.as_ref())?;
-        Ok(self.node.write_by(|_| writes)?)
+        Ok(self.node.write_by(|replica| if is_inherited { instance::own(replica, writes) } else { writes })?)
     }
 
     fn read(&self, service: &str, node: &str, id: &str) -> Result<(Address, Instance), ServiceError> {
