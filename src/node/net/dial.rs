@@ -90,6 +90,8 @@ struct Attempts {
 #[derive(Debug)]
 struct Peer {
     book: Option<Vec<Multiaddr>>,
+    /// True if the peer has left the book or the spared members. If it is in neither, it has to dial this node.
+    was_member: bool,
     found: Vec<Multiaddr>,
     relay: Option<NodeId>,
     /// The result of the last greeting.
@@ -154,8 +156,7 @@ impl Planner {
     pub fn set_book(&mut self, book: BTreeMap<NodeId, Vec<Multiaddr>>, now: u64) {
         for (id, peer) in &mut self.peers {
             if peer.book.is_some() && !book.contains_key(id) {
-                peer.book = None;
-                peer.seen_at = now;
+                (peer.book, peer.was_member, peer.seen_at) = (None, true, now);
             }
         }
         for (id, addresses) in book {
@@ -168,6 +169,13 @@ impl Planner {
                 peer.book = Some(addresses);
             }
         }
+    }
+
+    pub fn set_spared(&mut self, spared: BTreeSet<NodeId>) {
+        for id in self.spared.difference(&spared) {
+            self.peers.get_mut(id).into_iter().for_each(|peer| peer.was_member = true);
+        }
+        self.spared = spared;
     }
 
     pub fn set_blocked(&mut self, blocked: BTreeSet<NodeId>, now: u64) {
@@ -523,7 +531,9 @@ impl Planner {
         let wants_spared = self.is_alone() && !self.peers.iter().any(has_hope) && self.free_spared_dials() > 0;
         let wants_strangers = self.linked().filter(|peer| peer.book.is_none()).count() < STRANGER_LINKS_MAX;
         move |id: &NodeId, peer: &Peer| {
+            let has_departed = peer.was_member && peer.book.is_none() && !self.spared.contains(id);
             self.admits(id)
+                && (!has_departed || self.is_seed(id))
                 && (wants_spared || !self.spared.contains(id))
                 && (self.is_seed(id) || (peer.book.is_some() || wants_strangers) && !peer.addresses().is_empty())
         }
@@ -566,7 +576,8 @@ impl Planner {
             self.peers.remove(&victim?);
         }
         let attempts = Attempts::at(now);
-        let fresh = || Peer { book: None, found: Vec::new(), relay: None, protocol: None, attempts, seen_at: now };
+        let (book, was_member, found, relay, protocol) = Default::default();
+        let fresh = || Peer { book, was_member, found, relay, protocol, attempts, seen_at: now };
         Some(self.peers.entry(id).or_insert_with(fresh))
     }
 

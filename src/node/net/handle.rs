@@ -148,7 +148,7 @@ impl Handle {
     /// Sets the members that this node normally does not dial. It dials them only while it has no link to any peer.
     /// They can still connect to this node.
     pub fn set_spared(&self, peers: BTreeSet<NodeId>) {
-        self.shared.planner.lock().spared = peers;
+        self.shared.planner.lock().set_spared(peers);
         self.shared.wake.notify_one();
     }
 

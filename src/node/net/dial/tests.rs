@@ -214,6 +214,14 @@ fn strangers_are_forgotten_and_members_are_not() {
 }
 
 #[test]
+fn a_member_that_is_gone_is_not_dialled_at_its_discovered_address() {
+    let mut planner = with_book(&[1, 2]);
+    planner.on_discovered(node(2), vec![addr(22)], 0);
+    planner.set_book([(node(1), vec![addr(1)])].into(), 0);
+    assert_eq!(targets(planner.due(60_000)), [Target::Peer(node(1))]);
+}
+
+#[test]
 fn the_table_of_peers_is_bounded() {
     let mut planner = planner(Vec::new());
     planner.peers_max = 10;
