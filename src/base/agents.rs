@@ -24,8 +24,8 @@ pub struct Agent {
     /// True if the agent has not left and its heartbeat has not expired. The answering node checks the heartbeat
     /// against its own clock.
     pub alive: bool,
-    /// The time of the last heartbeat that this node knows, by the clock of the node that got it. Other nodes learn only
-    /// the first and the last one of a series, so use `alive`.
+    /// The time of the last heartbeat that this node knows, by the clock of the node that got it. Other nodes learn
+    /// only the first and the last one of a series, so use `alive`.
     pub heartbeat_ms: Option<u64>,
 }
 

@@ -153,8 +153,8 @@ pub struct Worker {
     pub status: Status,
     /// True if the heartbeat has not expired, according to the clock of the node that answers.
     pub alive: bool,
-    /// The time of the last heartbeat that this node knows, by the clock of the node that got it. Other nodes learn only
-    /// the first and the last one of a series, so use `alive`.
+    /// The time of the last heartbeat that this node knows, by the clock of the node that got it. Other nodes learn
+    /// only the first and the last one of a series, so use `alive`.
     pub heartbeat_ms: Option<u64>,
     /// The declared capacity. It is empty if none was declared.
     pub capacity: Resources,

@@ -1,15 +1,17 @@
 //! Tells whether a worker or an agent is alive, without a write for each heartbeat.
 //!
 //! The node that gets the heartbeats writes once when the worker appears, and once when it falls silent. In between,
-//! the worker is alive while that start of the node [is at work](folkmoot_core::engine::members::MembershipView::is_at_work).
-//! Each node has its own key in a map, so a worker can move between nodes:
+//! the worker is alive while that start of the node
+//! [is at work](folkmoot_core::engine::members::MembershipView::is_at_work). Each node has its own key in a map, so a
+//! worker can move between nodes:
 //!
 //! | value | meaning |
 //! |---|---|
 //! | `true` | the worker sends heartbeats to this node |
 //! | a number | it has stopped; the time of its last heartbeat, in ms since the Unix epoch |
 //!
-//! Version 0.2 knows only the time to live of the heartbeat's field. While it can be reached, each heartbeat is written.
+//! Version 0.2 knows only the time to live of the heartbeat's field. While it can be reached, each heartbeat is
+//! written.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

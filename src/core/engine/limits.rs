@@ -6,8 +6,8 @@
 
 use crate::document::batch::OPS_MAX;
 
-/// The interval between two heartbeats on a steady link, ms. If a peer with regular heartbeats becomes silent, it counts as down within
-/// five intervals, which is two seconds. A person needs about as long to notice a failure.
+/// The interval between two heartbeats on a steady link, ms. If a peer with regular heartbeats becomes silent, it
+/// counts as down within five intervals, which is two seconds. A person needs about as long to notice a failure.
 pub const HEARTBEAT_MS: u64 = 400;
 
 /// Local ops are grouped into one signed batch until it has this many bytes. Such a batch is one frame on a stream.

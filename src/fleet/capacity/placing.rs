@@ -65,7 +65,8 @@ impl<H: Host> Capacities<H> {
         self.decide(worker, |_, _| Ok(Escrow::default())).await.map(drop)
     }
 
-    /// Like [`Capacities::read`]. If the worker has only declared a capacity so far, a quorum first makes that its limits.
+    /// Like [`Capacities::read`]. If the worker has only declared a capacity so far, a quorum first makes that its
+    /// limits.
     pub async fn read_enforced(&self, worker: &str) -> Result<Capacity, CapacityError> {
         let (read, address) = (self.read(worker), address(worker)?);
         let declared = self.host.look(|replica| declared_capacity(replica, worker));

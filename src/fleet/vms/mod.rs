@@ -396,8 +396,8 @@ impl Vm {
         Decision { take: Some(take), tests, set, ..Decision::default() }
     }
 
-    /// Like [`Vm::run`], with the mode of this VM. Without automatic failover, only its own host can follow a lease that
-    /// has ended, for example after a reboot.
+    /// Like [`Vm::run`], with the mode of this VM. Without automatic failover, only its own host can follow a lease
+    /// that has ended, for example after a reboot.
     pub fn claim(&self, take: Take) -> Decision {
         let own = self.host.clone().filter(|host| *host == take.holder).map(Json::from);
         let mut decision = Self::run(take);

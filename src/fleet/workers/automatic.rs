@@ -26,8 +26,8 @@ pub struct Contact<'a> {
     pub worker: &'a str,
     /// The host that the worker names.
     pub host: Option<&'a str>,
-    /// True if the caller may write the worker's document. Others cannot keep a registered worker alive, and cannot move
-    /// a worker to another host: that would lift a drain.
+    /// True if the caller may write the worker's document. Others cannot keep a registered worker alive, and cannot
+    /// move a worker to another host: that would lift a drain.
     pub may_write: bool,
 }
 

@@ -175,8 +175,8 @@ impl Vms {
     /// token under which this worker ran the VM, even if another worker runs the VM now.
     ///
     /// If a supervisor still has the lease, the VM may still run. Then this call only orders the stop, like
-    /// [`Vms::keep_stopped`]. A migration that is already ordered goes on. With manual failover, this call is the way to
-    /// release the VM from an unreachable worker.
+    /// [`Vms::keep_stopped`]. A migration that is already ordered goes on. With manual failover, this call is the way
+    /// to release the VM from an unreachable worker.
     pub async fn stop(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
         self.stop_as(VmCaller::Other, id, worker, token).await
     }

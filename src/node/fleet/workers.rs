@@ -213,7 +213,8 @@ impl Workers {
         worker_of(id, &shown.view.fields, shown.is_current("heartbeat"))
     }
 
-    /// Reads a worker, with its claims, its limits and the drain of its host. Like `with_metrics`, this locks the replica.
+    /// Reads a worker, with its claims, its limits and the drain of its host. Like `with_metrics`, this locks the
+    /// replica.
     fn with_claims(&self, id: &str, shown: &Shown) -> Worker {
         let (mut worker, claimed) = (self.worker(id, shown), self.claimed_by(id));
         // With a long lease, minutes can pass between two requests of a busy worker.
@@ -277,8 +278,8 @@ impl Workers {
     }
 
     /// Returns the active workers that meet `needs`. The worker with the most free capacity comes first. The result
-    /// also says why the other workers were rejected. VMs and reservations reduce the free capacity. Nothing is reserved:
-    /// two requests at the same time may get the same worker.
+    /// also says why the other workers were rejected. VMs and reservations reduce the free capacity. Nothing is
+    /// reserved: two requests at the same time may get the same worker.
     pub fn assign(&self, needs: &Needs, limit: usize) -> Result<Assignment, WorkerError> {
         let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
         assign(&workers, &self.node.if_intact(|| self.taken())?, needs, limit)

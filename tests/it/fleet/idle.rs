@@ -54,6 +54,7 @@ async fn hosts_workers_agents_and_services_stay_alive_without_a_write() {
     // A new start finds the records of the earlier one.
     cluster[5].kill();
     cluster.restart(5).await;
+    here.shows("/v1/voters", |voters| voters["quorum"] == true).await;
     until("all are listed again", LIMIT, &all_are_listed).await;
     there.shows("/v1/services/db", |it| it["last_check"]["repeats"] == true).await;
     there.shows("/v1/workers/node-5", |worker| worker["alive"] == true).await;

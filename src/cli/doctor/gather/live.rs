@@ -104,8 +104,8 @@ async fn offset_ms(client: &Client, member: &MemberView) -> Option<i64> {
     }
 }
 
-/// The member's clock showed `heartbeat_ms` between `earliest_ms` and `latest_ms`. Returns the smallest possible offset, so that a slow
-/// request does not look like a wrong clock.
+/// The member's clock showed `heartbeat_ms` between `earliest_ms` and `latest_ms`. Returns the smallest possible
+/// offset, so that a slow request does not look like a wrong clock.
 fn least_offset_ms(heartbeat_ms: i64, earliest_ms: i64, latest_ms: i64) -> i64 {
     heartbeat_ms.saturating_sub(heartbeat_ms.max(earliest_ms).min(latest_ms))
 }

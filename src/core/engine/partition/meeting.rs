@@ -43,8 +43,8 @@ impl Cuts {
         self.lose(peer, away);
     }
 
-    /// Notes that this node was frozen since `since_ms`. Its peers have lost it, and their reports need its side. It may
-    /// get new links so quickly that none of them is ever down here.
+    /// Notes that this node was frozen since `since_ms`. Its peers have lost it, and their reports need its side. It
+    /// may get new links so quickly that none of them is ever down here.
     pub(in crate::engine) fn on_frozen(&mut self, since_ms: u64, cx: &Context<'_>) {
         let is_quiet = |peer: &NodeId| cx.membership.peers.get(peer).is_some_and(|record| record.is_quiet());
         for peer in cx.membership.wanted_links().into_iter().filter(is_quiet) {
