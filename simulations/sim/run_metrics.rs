@@ -42,7 +42,7 @@ pub struct RunMetrics {
     pub bytes_by_kind: BTreeMap<&'static str, u64>,
     /// The control traffic of one node, in bytes per second.
     pub control_bytes_per_node_s: f64,
-    /// What the median node sent and received in the last third of the time before the workload, in bytes per second.
+    /// The traffic of the median node in the last third of the time before the workload, in bytes per second.
     pub idle_bytes_per_node_s: f64,
 }
 

@@ -48,7 +48,7 @@ pub enum VmCommand {
         /// The network interfaces, as a JSON object
         #[arg(long, value_name = "JSON", default_value = "{}")]
         network: String,
-        /// What happens if the host cannot renew the lease
+        /// The reaction to a host that cannot renew the lease
         #[arg(long, value_name = "MODE", default_value = "auto")]
         failover: Mode,
         #[command(flatten)]

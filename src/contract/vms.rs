@@ -58,7 +58,7 @@ pub struct VmRenewal {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmFailover {
-    /// What happens if the host cannot renew the lease.
+    /// The reaction to a host that cannot renew the lease.
     pub failover: FailoverMode,
 }
 
@@ -143,7 +143,7 @@ pub struct Vm {
     pub migration: Option<Migration>,
     /// True if an operator has ordered a stop. No worker gets the VM until an operator starts it.
     pub keep_stopped: bool,
-    /// What happens if its host cannot renew the lease.
+    /// The reaction to a host that cannot renew the lease.
     #[serde(default)]
     pub failover: FailoverMode,
     /// The cores and the memory, if they are known.

@@ -36,7 +36,7 @@ pub struct Presence {
     pub nodes: &'static str,
 }
 
-/// What a heartbeat must write. [`Contacts::note`] turns it into edits.
+/// The writes that a heartbeat needs. [`Contacts::note`] turns it into edits.
 #[derive(Clone, Debug)]
 pub struct Due {
     presence: Presence,
@@ -88,7 +88,7 @@ impl Presence {
         ended.chain(fields.get(self.heartbeat)).filter_map(Json::as_u64).max()
     }
 
-    /// What a heartbeat at this node must write now.
+    /// The edits that a heartbeat at this node needs now.
     pub fn due(self, replica: &Replica, name: &str) -> Due {
         let edits = match replica.membership().may_stay_silent() {
             false => Some(Vec::new()),

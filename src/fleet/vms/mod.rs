@@ -105,7 +105,7 @@ pub struct Vm {
     pub migration: Option<Migration>,
     /// True if an operator has ordered a stop. No worker gets the VM until an operator starts it.
     pub keep_stopped: bool,
-    /// What happens if its host cannot renew the lease.
+    /// The reaction to a host that cannot renew the lease.
     pub failover: FailoverMode,
     /// The cores and the memory, if they are known.
     pub size: Option<Size>,

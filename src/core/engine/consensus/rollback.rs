@@ -35,7 +35,7 @@ pub struct DurabilityEvidence {
 }
 
 impl Consensus {
-    /// What the disk had at this start, in the terms of the evidence.
+    /// The state of the disk at this start, in the terms of the evidence.
     fn durable_then(&self, evidence: &DurabilityEvidence) -> u64 {
         match evidence.seq & VOTES {
             0 => self.past.get(&evidence.incarnation).copied().unwrap_or_default(),

@@ -66,7 +66,7 @@ pub(super) struct Absences {
     pub recorded: BTreeSet<NodeId>,
 }
 
-/// What a voter writes about an absent member.
+/// The record that a voter writes about an absent member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absence {
     /// It has been absent for this long, in ms.
@@ -100,7 +100,7 @@ impl Membership {
 }
 
 impl MembershipView<'_> {
-    /// What this node must write about absent members now.
+    /// The absences that this node must record now.
     pub(in crate::engine) fn absences_due(&self, now: Now) -> Vec<(NodeId, Absence)> {
         let Absences { counted, recorded, not_before_ms, .. } = &self.membership.absences;
         let is_idle = counted.is_empty() && recorded.is_empty() || now.mono_ms() < *not_before_ms;

@@ -160,7 +160,7 @@ pub(super) struct Prober {
     pub answered: VecDeque<(NodeId, u64)>,
     /// The voter that gets the metrics of this host. `None` if this node is a voter, or reaches none.
     pub home: Option<NodeId>,
-    /// What this node last told all its peers about itself.
+    /// The state that this node last sent to all its peers.
     announced: Option<(u64, bool, Standing, bool)>,
     /// The last time at which this process stalled, in ms.
     stalled_ms: u64,

@@ -66,7 +66,7 @@ pub(super) async fn prepare(node: &DataNode, wait: Duration) -> Result<Answers, 
 }
 
 impl Answers {
-    /// What this node knows without asking anybody.
+    /// The answers that this node has without asking anybody.
     pub fn known(replica: &Replica) -> Self {
         let lost = replica.members().present().filter(|id| replica.membership().liveness(id) != Liveness::Alive);
         Self { registers: None, quorum: has_quorum(replica), missing: names_of(replica, lost) }
