@@ -20,8 +20,10 @@ use crate::leases::{Grant, lease_of, read_lock, renew};
 use crate::workers::admit;
 use crate::write::{WriteError, check_fence};
 
-/// The interval at which a waiting request checks if the VM is free.
+/// The interval at which a waiting request reads the local document of the VM.
 const LOOK: Duration = Duration::from_millis(100);
+/// The interval at which it asks the voters, while that document names the same host.
+const ASK_EVERY: Duration = Duration::from_secs(1);
 /// The maximum time that a request waits for a VM.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// An order is repeated if the VM changes its host at the same moment. That rarely happens twice in a row.
@@ -119,11 +121,17 @@ impl<H: Host> Vms<H> {
 
     /// Waits until the VM appears to be free, or until the deadline.
     async fn await_free(&self, address: &Address, worker: &str, deadline: H::Time) {
-        let name = address.as_str();
+        let (name, host) = (address.as_str(), || self.get(address.id()).ok().and_then(|vm| vm.host));
+        let (mut known, mut asked) = (host(), self.host.clock());
         loop {
             self.host.sleep_until((self.host.clock() + LOOK).min(deadline)).await;
             self.answer_call(address.id(), worker);
-            let is_held = read_lock(&self.host, name).await.is_ok_and(|lock| lock.held.is_some());
+            let before = std::mem::replace(&mut known, host());
+            let mut is_held = true;
+            if known != before || self.host.clock() >= asked + ASK_EVERY {
+                is_held = read_lock(&self.host, name).await.is_ok_and(|lock| lock.held.is_some());
+                asked = self.host.clock();
+            }
             let now_us = self.host.now().mono_us;
             let ran_out = self.host.look(|replica| replica.ballots().watch().expired(name, now_us).is_some());
             let may_follow = |vm: Vm| vm.failover.is_auto() || vm.host.as_deref() == Some(worker);

@@ -35,6 +35,11 @@ const ASKED_AGAIN_MAX: usize = 64;
 const BACKOFF_US: u64 = 10_000;
 /// An attempt starts at most `1 << AHEAD_MAX` rounds after the highest known round.
 const AHEAD_MAX: u32 = 10;
+/// A renewal that has lost twice is *urgent*: its round is a multiple of this number. Other proposers then pause. They
+/// would otherwise end the lease of a distant holder just by asking whether the lock is free.
+const URGENT_ROUNDS: u64 = 1 << AHEAD_MAX;
+/// The length of that pause, in µs. It covers a round trip to any place on earth.
+const PAUSE_US: u64 = 500_000;
 
 #[derive(Debug)]
 pub(super) struct Queued {
@@ -46,6 +51,8 @@ pub(super) struct Queued {
     pub needs_document: bool,
     /// True if a voter had no room for the register.
     pub met_full_voter: bool,
+    /// The latest urgent round of another proposer that this request has met, and the end of the pause for it.
+    pub gave_way: (u64, u64),
 }
 
 /// A register with a running request.
@@ -109,7 +116,8 @@ impl Consensus {
         let id = self.next_ask();
         self.asked = id.0;
         let needs_document = matches!(request, QuorumRequest::Fields(_)) && has_document(register, cx);
-        let queued = Queued { id, request, begun_us: cx.now.mono_us, needs_document, met_full_voter: false };
+        let begun_us = cx.now.mono_us;
+        let queued = Queued { id, request, begun_us, needs_document, met_full_voter: false, gave_way: (0, 0) };
         let register: Arc<str> = register.into();
         if let Some(running) = self.running.get_mut(&register) {
             if matches!(queued.request, QuorumRequest::Again) {
@@ -161,7 +169,12 @@ impl Consensus {
         // While this node waits to retry, a busy proposer advances by several rounds. So each attempt skips more rounds
         // than the previous attempt. Without this, frequent reads at one node would block the requests of all other
         // nodes.
-        let ahead = 1 << (running.attempts - 1).min(AHEAD_MAX);
+        let round = match running.at.request {
+            QuorumRequest::Lock(LockChange::Renew { .. }) if running.attempts > 2 => {
+                (self.round + URGENT_ROUNDS / 2).next_multiple_of(URGENT_ROUNDS)
+            }
+            _ => self.round + (1 << (running.attempts - 1).min(AHEAD_MAX)),
+        };
         let floor = if cx.planted(Mutant::TokenGoesBack) { 0 } else { floor };
         let request = PreparedRequest { request: running.at.request.clone(), proposer: self.id.node, floor, published };
         let begun = match promise {
@@ -169,8 +182,8 @@ impl Consensus {
             None => Err(request),
         };
         let (proposal, question) = begun.unwrap_or_else(|request| {
-            self.round += ahead;
-            Proposal::new(counted, Ballot { round: self.round, by: self.id }, request)
+            self.round = round;
+            Proposal::new(counted, Ballot { round, by: self.id }, request)
         });
         running.proposal = Some(proposal);
         running.note_asked(&question);
@@ -219,6 +232,14 @@ impl Consensus {
             self.round = self.round.max(promised.round);
         }
         let Some(running) = self.running.get_mut(register) else { return };
+        // A voter that has accepted the renewal has promised the next round, which is not urgent.
+        if let Answer::Refused { promised: Ballot { round, by } } = answer
+            && round.is_multiple_of(URGENT_ROUNDS)
+            && round > running.at.gave_way.0
+            && by != self.id
+        {
+            running.at.gave_way = (round, cx.now.mono_us + PAUSE_US);
+        }
         let Some(proposal) = running.proposal.as_mut().filter(|proposal| proposal.ballot() == ballot) else { return };
         let mut step = proposal.on_answer(voter, answer.clone());
         if cx.planted(Mutant::VoteCountedTwice) && step == Step::Wait {
@@ -292,7 +313,7 @@ impl Consensus {
             QuorumRequest::Again => 2 * BACKOFF_US,
             _ => BACKOFF_US << running.attempts.min(5),
         };
-        running.due_us = cx.now.mono_us + most_us / 2 + draw % (most_us / 2);
+        running.due_us = cx.now.mono_us.max(running.at.gave_way.1) + most_us / 2 + draw % (most_us / 2);
     }
 
     /// Ends a request that got no decision. If voters were asked to accept a value, that value may still be decided.

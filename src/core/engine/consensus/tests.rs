@@ -163,6 +163,35 @@ fn members_become_voters_until_there_are_enough_and_their_number_is_odd() {
     }
 }
 
+/// The holder is 100 ms away from all other nodes. Two of them read the lock again as soon as they have an answer.
+#[test]
+fn nodes_that_keep_reading_a_lock_do_not_starve_its_distant_holder() {
+    let mut world = settled(3);
+    let token = world.granted(0, acquire(1));
+    let mut reads = [1, 2].map(|node| (node, world.ask_lock(node, LockChange::Read)));
+    world.drain_wires();
+    let renewal = world.ask_lock(0, LockChange::Renew { token });
+    for step in 1.. {
+        if let Some(outcome) = world.answer(0, renewal) {
+            assert!(matches!(outcome, Ok(QuorumReply::Lock(LockVerdict::Is(_)))), "{outcome:?}");
+            break;
+        }
+        for (node, read) in &mut reads {
+            if let Some(outcome) = world.answer(*node, *read) {
+                outcome.unwrap();
+                *read = world.ask_lock(*node, LockChange::Read);
+            }
+        }
+        while world.deliver(1, 2) | world.deliver(2, 1) {}
+        match step % 20 {
+            0 => while world.deliver(0, 1) | world.deliver(0, 2) {},
+            10 => while world.deliver(1, 0) | world.deliver(2, 0) {},
+            _ => {}
+        }
+        world.pass(10);
+    }
+}
+
 /// Without a full mesh, only the voters have links to all members.
 #[test]
 fn the_voters_grow_although_the_lowest_member_has_no_link_to_the_candidates() {
