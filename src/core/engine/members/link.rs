@@ -159,7 +159,8 @@ impl Membership {
         unreachable.extend(&self.unreachable);
         let view = self.view(cx);
         let is_lost = |id: &NodeId| {
-            view.link_liveness(id) == Liveness::Down && (view.is_wanted(id) || view.voters_reach(id) == Some(false))
+            let is_missed = || view.is_wanted(id) && !view.is_vouched_for(id) || view.voters_reach(id) == Some(false);
+            view.link_liveness(id) == Liveness::Down && is_missed()
         };
         unreachable.retain(|id| self.members.is_present(id) && is_lost(id));
         unreachable.sort_unstable();
@@ -203,6 +204,7 @@ impl Membership {
         self.select_overviews(cx);
         self.exchange_reach(cx);
         self.grow_tree(cx);
+        self.note_wanted_links(cx);
         self.close_spare_links(cx);
     }
 

@@ -36,6 +36,8 @@ pub(in crate::engine) struct Membership {
     /// The tree along which members forward batches. It is updated when a heartbeat is due. `None` in a full mesh.
     pub(super) tree: Option<Tree>,
     pub(super) tree_due: bool,
+    /// The links that the tree and the voters need. A new one has the time by which it must be open, in ms.
+    pub(super) wanted: BTreeMap<NodeId, Option<u64>>,
     pub(super) overviews: Overviews,
     pub(super) reach: Reach,
     pub(super) freshness: Freshness,
@@ -99,6 +101,7 @@ impl Membership {
             members: Members::default(),
             tree: None,
             tree_due: true,
+            wanted: BTreeMap::new(),
             overviews: Overviews::default(),
             reach: Reach::default(),
             freshness: Freshness::new(now),

@@ -63,7 +63,7 @@ impl<'a> MembershipView<'a> {
     pub fn liveness(&self, node: &NodeId) -> Liveness {
         match self.link_liveness(node) {
             Liveness::Alive => Liveness::Alive,
-            _ if !self.wants_link(node) && self.voters_reach(node) == Some(true) => Liveness::Alive,
+            _ if self.is_vouched_for(node) => Liveness::Alive,
             _ if self.membership.reach.members.contains(node) && !self.wants_link(node) => Liveness::Alive,
             liveness => liveness,
         }

@@ -1,9 +1,12 @@
 //! Tests: members without a link, members that are away, and nodes that are behind.
 
+use std::collections::BTreeSet;
+
 use serde_json::json;
 
 use super::detector::Liveness;
 use super::eviction::NotLost;
+use super::standing::Standing;
 use crate::clock::HybridTime;
 use crate::document::Write;
 use crate::engine::consensus::lock::RequestId;
@@ -43,6 +46,31 @@ fn a_member_without_a_link_is_alive_until_the_voters_lose_it() {
     world.run(4_000);
     assert_eq!(evict(&world), None);
     others.into_iter().for_each(|node| assert_eq!(world.replica(node).membership().unreachable(), [id], "n{node}"));
+}
+
+#[test]
+fn a_new_voter_is_alive_while_its_links_open_and_down_if_they_never_do() {
+    let (mut world, ..) = large();
+    let voters = |world: &TestCluster| world.replica(0).ballots().voters().unwrap().nodes();
+    let (before, ids) = (voters(&world), Vec::from_iter((0..NODES).map(|node| world.id(node))));
+    let voter = (0..NODES).find(|node| before.contains(&ids[*node])).unwrap();
+    let abstaining = Standing { abstains: true, ..Standing::ORDINARY };
+    world.nodes[voter].replica.set_standing(abstaining);
+    let mut run_without_dialling = |ms: u64| {
+        for _ in 0..ms / 100 {
+            (0..NODES).for_each(|node| world.sync(node));
+            world.drain_wires();
+            world.pass(100);
+        }
+        let new = voters(&world).into_iter().find(|node| !before.contains(node)).unwrap();
+        let views = (0..NODES).map(|node| world.replica(node).membership());
+        let unlinked = views.filter(|view| view.link_liveness(&new) == Liveness::Down);
+        BTreeSet::from_iter(
+            unlinked.map(|view| (view.liveness(&new) == Liveness::Down, view.unreachable().contains(&new))),
+        )
+    };
+    assert_eq!(run_without_dialling(3_000), [(false, false)].into());
+    assert_eq!(run_without_dialling(6_000), [(true, true)].into());
 }
 
 #[test]

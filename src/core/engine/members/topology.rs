@@ -12,6 +12,8 @@ use crate::engine::{Event, Output};
 
 /// A link that the tree does not need is closed after this time. By then, both nodes know that the other is a member.
 const SPARE_LINK_MS: u64 = 10_000;
+/// The time to open a link to a new voter or neighbour, in ms.
+const NEW_LINK_MS: u64 = 5_000;
 
 impl<'a> MembershipView<'a> {
     /// The members that this node needs links to. In a small cluster, these are all other members. In a large cluster,
@@ -27,6 +29,13 @@ impl<'a> MembershipView<'a> {
     pub fn wants_link(&self, member: &NodeId) -> bool {
         let is_voter = || self.consensus.voters().is_some_and(|voters| voters.at(member).next().is_some());
         self.membership.tree.as_ref().is_none_or(|tree| tree.is_neighbour(member) || is_voter())
+    }
+
+    /// True if a voter reaches this member, and a missing link to it says nothing: the link is not needed, or has not
+    /// had the time to open.
+    pub(super) fn is_vouched_for(&self, member: &NodeId) -> bool {
+        let is_new = self.in_tree() && self.membership.wanted.get(member) != Some(&None);
+        (is_new || !self.wants_link(member)) && self.voters_reach(member) == Some(true)
     }
 
     /// Like [`Self::wants_link`], but false for nodes that are not members.
@@ -91,6 +100,20 @@ impl Membership {
         }
         if self.tree.as_ref().map(Tree::neighbours) != before {
             cx.out.emit(Event::Neighbours);
+        }
+    }
+
+    /// Notes the links that are needed from now on, and the new ones that have opened or are late.
+    pub(super) fn note_wanted_links(&mut self, cx: &Context<'_>) {
+        let Some(tree) = &self.tree else { return self.wanted.clear() };
+        let (needed, now_ms) = (self.view(cx).needed(tree), cx.now.mono_ms());
+        self.wanted.retain(|node, _| needed.contains(node));
+        for node in needed {
+            let is_open = self.view(cx).link_liveness(&node) == Liveness::Alive;
+            let due_ms = self.wanted.entry(node).or_insert(Some(now_ms + NEW_LINK_MS));
+            if due_ms.take_if(|due_ms| is_open || *due_ms <= now_ms).is_some() {
+                self.changed.insert(node);
+            }
         }
     }
 
