@@ -3,8 +3,21 @@
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-/// The longest wait during a known partition.
+/// The longest wait in the first minutes of a known partition.
 pub(super) const URGENT_MS_MAX: u64 = 1_000;
+/// Later, each failure adds this much, up to the maximum. A host may be off for days, and dials by itself at its start.
+const LASTING_MS_EACH: u64 = 2;
+const LASTING_MS_MAX: u64 = 10_000;
+
+/// How soon a peer is wanted.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Urgency {
+    None,
+    /// This node knows of a partition.
+    Partition,
+    /// The peer is a seed.
+    Seed,
+}
 /// The longest wait before the first attempt after a link was lost. The wait is random, so the two nodes rarely dial at
 /// the same time.
 pub(super) const FIRST_JITTER_MS: u64 = 50;
@@ -23,12 +36,16 @@ impl Backoff {
     }
 
     /// The time to wait, in ms. `failures` is the number of consecutive failed attempts.
-    pub fn wait(&mut self, failures: u32, urgent: bool) -> u64 {
+    pub fn wait(&mut self, failures: u32, urgency: Urgency) -> u64 {
         if failures == 0 {
             return self.random.random_range(0..FIRST_JITTER_MS);
         }
         let doubled = self.ms_min.saturating_mul(1 << (failures - 1).min(20)).min(self.ms_max);
-        let capped = if urgent { doubled.min(URGENT_MS_MAX) } else { doubled };
+        let capped = doubled.min(match urgency {
+            Urgency::None => u64::MAX,
+            Urgency::Partition => (u64::from(failures) * LASTING_MS_EACH).clamp(URGENT_MS_MAX, LASTING_MS_MAX),
+            Urgency::Seed => URGENT_MS_MAX,
+        });
         capped / 2 + self.random.random_range(0..=capped / 2)
     }
 }

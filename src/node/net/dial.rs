@@ -4,9 +4,9 @@
 //! The *book* lists the members that the replica wants links with. The *seeds* are the addresses in the configuration.
 //! The node keeps dialling both groups. It also dials *strangers*: peers that were discovered or that dialled this
 //! node. It forgets strangers that stay unreachable. Each failed attempt doubles the wait. Jitter keeps the nodes from
-//! all dialling at once. During a known partition (`urgent`), no wait is longer than a second. An attempt succeeds when
-//! its link has stayed up for `STABLE_MS`. A connection alone proves nothing, because a peer can accept the connection
-//! and then refuse this node.
+//! all dialling at once. During a known partition (`urgent`), the waits are short. An attempt succeeds when its link
+//! has stayed up for `STABLE_MS`. A connection alone proves nothing, because a peer can accept the connection and then
+//! refuse this node.
 //!
 //! Connections and links mean direct ones here. So the node keeps dialling a peer whose link goes through a relay.
 
@@ -17,7 +17,7 @@ use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 
 use super::address::{ADDRESSES_MAX, with_peer};
-use super::backoff::{Backoff, FIRST_JITTER_MS, URGENT_MS_MAX};
+use super::backoff::{Backoff, FIRST_JITTER_MS, URGENT_MS_MAX, Urgency};
 use super::config::{Limits, PEERS_KNOWN_MAX};
 use super::event::{PeerInfo, PeerState};
 use super::protocol::ProtocolMismatch;
@@ -353,9 +353,14 @@ impl Planner {
         }
     }
 
+    fn urgency(&self) -> Urgency {
+        if self.urgent { Urgency::Partition } else { Urgency::None }
+    }
+
     fn wait(&mut self, id: NodeId, now: u64) {
+        let urgency = self.urgency();
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        let at = now + self.backoff.wait(peer.attempts.failures, self.urgent);
+        let at = now + self.backoff.wait(peer.attempts.failures, urgency);
         peer.attempts.progress = Progress::Waiting { at };
     }
 
@@ -363,9 +368,13 @@ impl Planner {
     /// because a list of seeds often contains the node's own address.
     pub fn on_failed(&mut self, target: &Target, reason: &str, now: u64) -> bool {
         let is_self = matches!(target, Target::Seed(index) if self.seeds.get(*index).is_some_and(|seed| seed.is_self));
-        // Always dial seeds often. If all seeds lose their disks and no member dials them, they create a new cluster.
-        let urgent = self.urgent || !matches!(target, Target::Peer(id) if !self.is_seed(id));
         let is_relayed = matches!(target, Target::Peer(id) if self.peers.get(id).is_some_and(|it| it.relay.is_some()));
+        let urgency = match target {
+            _ if is_relayed => Urgency::None,
+            Target::Peer(id) if !self.is_seed(id) => self.urgency(),
+            // If all seeds lose their disks and no member dials them, they create a new cluster.
+            _ => Urgency::Seed,
+        };
         let attempts = match target {
             Target::Peer(id) => self.peers.get_mut(id).map(|peer| &mut peer.attempts),
             Target::Seed(index) => self.seeds.get_mut(*index).map(|seed| &mut seed.attempts),
@@ -375,7 +384,7 @@ impl Planner {
         attempts.failures += 1;
         attempts.last_error = Some(reason.to_owned());
         // The wait starts when the attempt starts. So the duration of a slow attempt counts as part of the wait.
-        let at = since + self.backoff.wait(attempts.failures, urgent && !is_relayed);
+        let at = since + self.backoff.wait(attempts.failures, urgency);
         attempts.progress = Progress::Waiting { at: at.max(now + FIRST_JITTER_MS) };
         let should_log =
             !is_self && !is_relayed && attempts.logged_at.is_none_or(|logged| now >= logged + LOG_EVERY_MS);

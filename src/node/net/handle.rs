@@ -198,8 +198,8 @@ impl Handle {
         self.shared.claimed.subscribe()
     }
 
-    /// Turns urgent mode on or off. In this mode, a failed dial is retried within 1 s. The node uses the mode while it
-    /// knows of a partition.
+    /// Turns urgent mode on or off. In this mode, a failed dial is retried within 1 s, or 10 s after hours. The node
+    /// uses the mode while it knows of a partition.
     pub fn urgent(&self, urgent: bool) {
         self.shared.planner.lock().set_urgent(urgent, self.shared.now_ms());
         self.shared.wake.notify_one();

@@ -58,6 +58,14 @@ fn urgency_caps_every_wait_at_a_second() {
 }
 
 #[test]
+fn a_member_that_is_off_for_hours_is_dialled_every_five_to_ten_seconds() {
+    let mut planner = with_book(&[1]);
+    planner.set_urgent(true, 0);
+    let gaps = gaps(&mut planner, 8 * 3_600_000);
+    assert!(gaps.iter().rev().take(100).all(|gap| (5_000..=10_000).contains(gap)));
+}
+
+#[test]
 fn the_backoff_counts_from_the_start_of_an_attempt() {
     let mut planner = with_book(&[1]);
     planner.set_urgent(true, 0);

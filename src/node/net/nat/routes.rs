@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use folkmoot_core::clock::NodeId;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::net::backoff::Backoff;
+use crate::net::backoff::{Backoff, Urgency};
 
 /// A direct dial gets this head start, unless one has failed already. RFC 8305 uses the same delay.
 const HEAD_START_MS: u64 = 250;
@@ -82,7 +82,7 @@ impl Routes {
             dials.push((*id, *relays[target.attempts % relays.len()].0));
             target.attempts += 1;
             let rounds = if target.attempts.is_multiple_of(relays.len()) { target.attempts / relays.len() } else { 0 };
-            (target.is_dialling, target.due_at) = (true, now + self.backoff.wait(rounds as u32, false));
+            (target.is_dialling, target.due_at) = (true, now + self.backoff.wait(rounds as u32, Urgency::None));
         }
         dials
     }
