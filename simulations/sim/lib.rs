@@ -171,7 +171,7 @@ pub use oracle::Finding;
 #[doc(hidden)]
 pub use oracle::voters;
 pub use plan::Plan;
-pub use run::{RunOptions, RunOutcome, run, run_plan};
+pub use run::{RunOptions, RunOutcome, run, run_plan, run_with_progress};
 pub use run_metrics::RunMetrics;
 pub use scenario::{Scenario, ScenarioError};
 pub use shrink::{Shrunk, shrink};

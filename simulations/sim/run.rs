@@ -78,8 +78,13 @@ pub struct RunOptions {
 
 /// Runs one seed of a scenario. A scenario that the simulator cannot run or judge is reported as a finding.
 pub fn run(scenario: &Scenario, seed: u64, options: RunOptions) -> RunOutcome {
+    run_with_progress(scenario, seed, options, |_| ())
+}
+
+/// Like [`run`]. Calls `progress` with the virtual time in seconds, once a second, until the faults are healed.
+pub fn run_with_progress(scenario: &Scenario, seed: u64, options: RunOptions, progress: impl Fn(u64)) -> RunOutcome {
     match scenario.check_simulated() {
-        Ok(()) => run_plan(Plan::new(scenario, seed), options),
+        Ok(()) => run_caught(Plan::new(scenario, seed), options, &progress),
         Err(mistake) => failed("scenario", mistake.cause, Plan { scenario: scenario.clone(), seed, drawn: Vec::new() }),
     }
 }
@@ -93,18 +98,26 @@ fn failed(oracle: &'static str, text: String, plan: Plan) -> RunOutcome {
 
 /// Runs the plan of a seed, or a changed copy of it. A panic in the code under test is reported as a finding.
 pub fn run_plan(plan: Plan, options: RunOptions) -> RunOutcome {
+    run_caught(plan, options, &|_| ())
+}
+
+fn run_caught(plan: Plan, options: RunOptions, progress: &dyn Fn(u64)) -> RunOutcome {
     let again = plan.clone();
-    catch_unwind(AssertUnwindSafe(|| run_acts(plan, options))).unwrap_or_else(|panic| {
+    catch_unwind(AssertUnwindSafe(|| run_acts(plan, options, progress))).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default();
         failed("panic", format!("the run ended with a panic: {text}"), again)
     })
 }
 
-fn run_acts(plan: Plan, options: RunOptions) -> RunOutcome {
+fn run_acts(plan: Plan, options: RunOptions, progress: &dyn Fn(u64)) -> RunOutcome {
     let trace = if options.record { Trace::recording() } else { Trace::default() };
     let hurt_us = plan.scenario.calm_ms() * 1_000;
     let mut simulation = Simulation::new(plan, options.hooks, trace);
+    for second in 1..=hurt_us / 1_000_000 {
+        simulation.run_until(second * 1_000_000);
+        progress(second);
+    }
     simulation.run_until(hurt_us);
     let driver = &mut simulation.driver;
     driver.expectations.on_calm(&mut driver.world);

@@ -14,7 +14,7 @@ use folkmoot_sim::probe::{Probe, Probes};
 use folkmoot_sim::report::{Case, junit};
 use folkmoot_sim::scenario::parse_seeds;
 use folkmoot_sim::story::Story;
-use folkmoot_sim::{RunMetrics, RunOptions, RunOutcome, run as run_seed};
+use folkmoot_sim::{RunMetrics, RunOptions, RunOutcome, run_with_progress};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, word};
 use folkmoot_terminal::signals::{Signals, stopped};
@@ -187,14 +187,21 @@ fn run_scenario(
         failures.push((seed, story));
         bar.set_message(format!("{} failed", failures.len()));
     };
+    // One seed of a large cluster can take an hour.
+    let progress = |second| {
+        if first == last {
+            bar.set_message(format!("at {second} s of virtual time"));
+        }
+    };
+    let run_seed = |seed| run_with_progress(scenario, seed, options, progress);
     if !earlier.is_empty() {
         let seeds = earlier.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
         output.say(format!("{name}: starting with the seeds that failed earlier: {seeds}"));
     }
     for seed in earlier.into_iter().take_while(|_| !args.is_stopped()) {
-        take(run_seed(scenario, seed, options));
+        take(run_seed(seed));
     }
-    in_order(first..=last, jobs, &args.stop, |seed| run_seed(scenario, seed, options), &mut take);
+    in_order(first..=last, jobs, &args.stop, run_seed, &mut take);
     bar.finish_and_clear();
     if args.is_stopped() {
         return Ok(None);
