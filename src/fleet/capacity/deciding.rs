@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::accounts::WorkerAccount;
 use super::placing::{Capacities, Reclaimed, address};
+use super::unreserved::unreserved;
 use super::{Amounts, CapacityError, ESCROW, Escrow};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::host::{Host, locked};
@@ -75,7 +76,12 @@ impl<H: Host> Capacities<H> {
                 let mut read = self.read(worker)?;
                 read.escrow = escrow.clone();
                 let unspent = read.unspent_by_others(&account.replica);
-                escrow.grant(&account.replica, account.from, &needed, self.sharers(), &unspent)
+                // Two nodes can use their rights at the same time, so no right may cover what these VMs use.
+                let occupied = self.host.look(|replica| unreserved(replica, &read, thing));
+                let left = escrow.limits.iter().map(|(name, limit)| (name, limit.saturating_sub(occupied.get(name))));
+                let lowered = Escrow { limits: left.collect(), ..escrow.clone() };
+                let granted = lowered.grant(&account.replica, account.from, &needed, self.sharers(), &unspent)?;
+                Ok(Escrow { limits: escrow.limits.clone(), ..granted })
             })
             .await;
         let (version, escrow) = decided?;

@@ -24,7 +24,8 @@
 //! `accounts` holds the rights of this process, and `deciding` sends the requests to the quorum.
 //!
 //! [`amounts`] defines amounts of resources. [`escrow`] defines the decided value. [`account`] tracks a replica's own
-//! right. [`reading`] computes a worker's capacity from the data of one node.
+//! right. [`reading`] computes a worker's capacity from the data of one node. `unreserved` counts the VMs that run
+//! without a reservation.
 
 pub(crate) mod account;
 mod accounts;
@@ -33,6 +34,7 @@ mod deciding;
 pub(crate) mod escrow;
 pub(crate) mod placing;
 pub(crate) mod reading;
+mod unreserved;
 
 pub use account::Account;
 pub use accounts::Accounts;
@@ -105,6 +107,21 @@ pub enum CapacityError {
         free: u64,
         /// The unused rights of other replicas.
         others: u64,
+    },
+    /// Too little capacity is free, because VMs run without a reservation.
+    #[error(
+        "this needs {needed} more of `{resource}`, but only {free} are free. Running VMs without a reservation use \
+         {occupied}: `folkmoot vm ls` lists the VMs"
+    )]
+    Occupied {
+        /// The scarce resource.
+        resource: String,
+        /// The additional amount that the request needs.
+        needed: u64,
+        /// The amount that is available.
+        free: u64,
+        /// The amount that these VMs use.
+        occupied: u64,
     },
     /// A new limit is below what is already allotted.
     #[error(

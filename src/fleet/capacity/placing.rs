@@ -11,6 +11,7 @@ use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
 
 use super::accounts::WorkerAccount;
+use super::unreserved::check_room;
 use super::{
     Account, Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, Placed, RESOURCES_MAX, check_amounts,
     check_thing,
@@ -167,6 +168,7 @@ impl<H: Host> Capacities<H> {
         let (capacity, version) = self.local(worker)?;
         account.hear(version, &capacity.escrow);
         account.miss(&capacity);
+        self.host.look(|replica| check_room(replica, &capacity, thing, amounts))?;
         if !account.lacks(thing, amounts)?.is_nothing() {
             return Ok(None);
         }

@@ -269,4 +269,22 @@ mod tests {
         assert_eq!(capacity.read("ash").unwrap().placements().0[0].thing, "vms/8");
         node.shutdown().await;
     }
+
+    #[tokio::test]
+    async fn a_vm_that_ran_before_the_capacity_was_set_counts_until_it_stops() {
+        let node = Node::builder().start().await.unwrap();
+        let (vms, capacity, lease) = (node.vms(), node.capacity(), Duration::from_secs(600));
+        for (id, cpus) in [("old", 6), ("large", 3), ("small", 2)] {
+            vms.create(id, &VmSpec { cpus, memory_mb: 1, ..VmSpec::default() }).await.unwrap();
+        }
+        let old = vms.run("old", "ash", lease, Duration::ZERO).await.unwrap();
+        capacity.set_limits("ash", &[("cpus", 8)].into_iter().collect()).await.unwrap();
+        let refused = vms.run("large", "ash", lease, Duration::ZERO).await.unwrap_err();
+        assert!(refused.to_string().contains("needs 3 more of `cpus`, but only 2 are free"), "{refused}");
+        vms.run("small", "ash", lease, Duration::ZERO).await.unwrap();
+        assert_eq!(capacity.read("ash").unwrap().escrow.allotted().get("cpus"), 2, "no right covers the old VM");
+        vms.stop("old", "ash", old.grant.token).await.unwrap();
+        vms.run("large", "ash", lease, Duration::ZERO).await.unwrap();
+        node.shutdown().await;
+    }
 }

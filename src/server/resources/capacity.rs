@@ -125,6 +125,9 @@ impl From<CapacityError> for Problem {
                 let problem = Self::new(Kind::NoRoom, unchanged).with("resource", resource).with("needed", needed);
                 problem.with("free", free).with("others", others)
             }
+            CapacityError::Occupied { resource, needed, free, .. } => {
+                Self::new(Kind::NoRoom, unchanged).with("resource", resource).with("needed", needed).with("free", free)
+            }
             CapacityError::TooLow { resource, .. } => Self::new(Kind::NoRoom, unchanged).with("resource", resource),
             CapacityError::NoRight(_) => Self::new(Kind::NotFound, unchanged),
             CapacityError::Unreadable => Self::new(Kind::TooNew, unchanged),

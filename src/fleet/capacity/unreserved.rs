@@ -1,0 +1,79 @@
+//! A VM has no reservation if it has started before its worker got a limit. It still uses the resource.
+//!
+//! Such a VM gets no reservation later, because that could fail, or could race with its stop. Instead, a node leaves
+//! its size out of each new right and each new placement.
+
+use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::kinds::key_cell;
+use folkmoot_core::engine::Replica;
+
+use super::{Amounts, Capacity, CapacityError};
+use crate::vms::{self, Vm};
+
+/// The limited resources that running VMs use without a reservation. The VM `thing` is left out.
+pub(super) fn unreserved(replica: &Replica, capacity: &Capacity, thing: &str) -> Amounts {
+    // Most VMs run elsewhere, and one lookup is much faster than reading the document.
+    let token = key_cell("running_under", FieldKind::Max, &capacity.worker);
+    let documents = replica.state().visible_in(vms::COLLECTION);
+    let (placements, mut sum) = (capacity.placements().0, Amounts::default());
+    for (name, document) in documents.filter(|(name, it)| it.cell(&token).is_some() && ***name != *thing) {
+        let vm = replica.documents().show(name, document).map(|view| Vm::of(name, &view.fields, Vec::new()));
+        let Some(size) = vm.filter(|vm| vm.running_on.contains(&capacity.worker)).and_then(|vm| vm.size) else {
+            continue;
+        };
+        let is_reserved = |resource| placements.iter().any(|it| it.thing == **name && it.amounts.has(resource));
+        let used = [("cpus", u64::from(size.cpus)), ("memory_mb", size.memory_mb)].into_iter();
+        let used = used.filter(|(resource, _)| capacity.escrow.limits.has(resource) && !is_reserved(*resource));
+        sum = sum.plus(&used.collect());
+    }
+    sum
+}
+
+/// Fails if the placement needs resources that VMs use without a reservation. A thing can always shrink.
+pub(super) fn check_room(
+    replica: &Replica,
+    capacity: &Capacity,
+    thing: &str,
+    amounts: &Amounts,
+) -> Result<(), CapacityError> {
+    let occupied = unreserved(replica, capacity, thing);
+    if occupied.is_nothing() {
+        return Ok(());
+    }
+    let placed: Amounts = capacity.placements().0.iter().filter(|it| it.thing == thing).map(|it| &it.amounts).sum();
+    let (needed, free) = (amounts.minus(&placed), capacity.escrow.limits.minus(&capacity.used()).minus(&occupied));
+    match occupied.iter().find(|(resource, _)| needed.get(resource) > free.get(resource)) {
+        Some((resource, occupied)) => {
+            let (needed, free) = (needed.get(resource), free.get(resource));
+            Err(CapacityError::Occupied { resource: resource.to_owned(), needed, free, occupied })
+        }
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use folkmoot_core::engine::test_cluster::TestCluster;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_running_vm_without_a_reservation_takes_room_on_its_worker() {
+        let mut net = TestCluster::new(1);
+        for (id, cpus, worker, runs) in
+            [("old", 5, "ash", true), ("reserved", 1, "ash", true), ("ended", 2, "ash", false), ("far", 2, "oak", true)]
+        {
+            let (size, running_on) = (json!({ "cpus": cpus, "memory_mb": 9 }), Vec::from_iter(runs.then_some(worker)));
+            let fields = json!({ "size": size, "running_on": running_on, "running_under": { worker: 1 } });
+            net.put(0, &format!("vms/{id}"), fields);
+        }
+        let settled = json!({ "a/b": { "vms/reserved": { "n": 1, "amounts": { "cpus": 1 } } } });
+        let fields = json!({ "escrow": { "limits": { "cpus": 8 }, "settled": settled } });
+        let capacity = Capacity::of("ash", fields.as_object().unwrap(), false).unwrap();
+        let check = |thing, cpus| check_room(net.replica(0), &capacity, thing, &[("cpus", cpus)].into_iter().collect());
+        assert_eq!([check("job", 2), check("vms/old", 5), check("vms/reserved", 3)], [Ok(()), Ok(()), Ok(())]);
+        let refused = CapacityError::Occupied { resource: "cpus".into(), needed: 3, free: 2, occupied: 5 };
+        assert_eq!(check("job", 3), Err(refused));
+    }
+}
