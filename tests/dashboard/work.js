@@ -144,6 +144,15 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await shows(row('Queues', 'builds'), 'Failed', ['1']);
   await see('syntax error');
   assert.deepEqual(await page.getByRole('button').allInnerTexts(), ['Log out', 'Find']);
+
+  // The overview also counts a service whose instances are not on the first page of their list.
+  for (let n = 0; n < 1_000; n += 20) {
+    const register = (_, more) => ask(first, 'PUT', `instances/a-large/large-${n + more}`, { port: 1 + n + more });
+    await Promise.all(Array.from({ length: 20 }, register));
+  }
+  await ask(first, 'PUT', 'instances/z-last/last', { port: 80 });
+  await open('overview');
+  await see(/failing of 5$/, card('Services'));
 });
 
 /** The share of a canvas's columns that have a green pixel. The grid and the labels are grey. */

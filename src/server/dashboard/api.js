@@ -42,6 +42,17 @@ export async function request(method, path, { body, headers, timeoutMs = TIMEOUT
   return json;
 }
 
+/** Reads all pages of a list. `path` must have a query. */
+async function readPages(path) {
+  const list = await request('GET', path);
+  while (list.next) {
+    const { items, next } = await request('GET', `${path}&after=${encodeURIComponent(list.next)}`);
+    list.items.push(...items);
+    list.next = next;
+  }
+  return list;
+}
+
 export const logOut = () => request('DELETE', 'v1/login').finally(() => location.reload());
 
 /** JavaScript rounds integers above 2^53. Two different values would then look the same. */
@@ -60,14 +71,16 @@ export function pathOf(name) {
  *
  * `watch` is the start of the names of documents. The path is then read after each of their changes, but with a pause
  * of at least `pauseMs`. `everyMs` is the time between two reads without a change. It can be a function.
+ * With `allPages`, the path is a list, and the answer has all its items.
  */
-export function follow(path, { watch: prefix, everyMs, pauseMs = 0 }, onAnswer) {
+export function follow(path, { watch: prefix, everyMs, pauseMs = 0, allPages }, onAnswer) {
   let timer, isStopped, isReading, isWatched, hasChanged, hasFailed, readAt, pause;
   async function read() {
     if (document.hidden) return void (timer = setTimeout(read, HIDDEN_MS));
     const began = performance.now();
     [isReading, hasChanged] = [true, false];
-    const answer = await request('GET', path).then((data) => ({ data }), (error) => ({ error }));
+    const reading = allPages ? readPages(path) : request('GET', path);
+    const answer = await reading.then((data) => ({ data }), (error) => ({ error }));
     if (isStopped) return;
     [isReading, readAt, hasFailed] = [false, performance.now(), answer.error && answer.error.status !== 404];
     pause = Math.max(pauseMs, Math.min((readAt - began) * PAUSE_FACTOR, TIMEOUT_MS));

@@ -59,7 +59,6 @@ const CODES = { bad_status: 'HTTP status', exited: 'exit code' };
 const answer = ({ outcome, code }) =>
   Number.isInteger(code) && CODES[outcome] ? `${CODES[outcome]} ${code}` : (OUTCOMES[outcome] ?? outcome);
 
-const INSTANCES_SHOWN = 1_000;
 const INSTANCE_COLUMNS = {
   Instance: ({ service, node, id }) => documentLink(`instances/${service}/${node}/${id}`, `${service}/${node}/${id}`),
   Endpoint: ({ endpoint }) => endpoint,
@@ -69,7 +68,8 @@ const INSTANCE_COLUMNS = {
   'Last result': (instance) => (instance.answer ? answer(instance.answer) : 'none'),
 };
 
-export const useInstances = () => useAnswer(`v1/instances?limit=${INSTANCES_SHOWN}`, { watch: 'instances/', ...BUSY });
+export const useInstances = () =>
+  useAnswer('v1/instances?limit=1000', { watch: 'instances/', allPages: true, ...BUSY });
 
 /** The services that have these instances. A service is degraded if only some of its instances work. */
 export function servicesOf(instances) {
@@ -81,8 +81,7 @@ export function servicesOf(instances) {
 }
 
 function Instances() {
-  return shown(useInstances(), ({ items, next }) => items.length > 0 && html`
-    ${next && html`<p class="note">This page shows only the first ${INSTANCES_SHOWN} instances.</p>`}
+  return shown(useInstances(), ({ items }) => items.length > 0 && html`
     <div class="card"><${PagedTable} label="Instances" columns=${INSTANCE_COLUMNS}
       rows=${[...items].sort((a, b) => a.available - b.available)} /></div>`);
 }
