@@ -66,8 +66,12 @@ pub(crate) fn check_reader(caller: &Caller, service: Option<&str>) -> Result<(),
     caller.check_any(&service.map_or_else(|| format!("{INSTANCES}/"), |service| format!("{INSTANCES}/{service}/")))
 }
 
+/// Checks the access to an instance that was found by its id. The error does not name its service.
 pub(crate) fn check_instance(caller: &Caller, instance: &Instance) -> Result<(), Problem> {
-    caller.check_document(&format!("{INSTANCES}/{instance}"))
+    caller.check_document(&format!("{INSTANCES}/{instance}")).map_err(|problem| {
+        let detail = "this id belongs to an instance to which the token has no access: choose another id";
+        Problem::new(problem.kind(), detail)
+    })
 }
 
 /// The selected instances that the caller may see.
@@ -84,14 +88,19 @@ pub(crate) fn visible(
     Ok(listed)
 }
 
-/// A registration also needs access to the instance that it replaces.
+/// A registration also needs access to the instance that it replaces, and to the service that it joins.
 pub(crate) async fn register_as(
     node: &Node,
     caller: &Caller,
     (service, id): (&str, &str),
     spec: InstanceSpec,
 ) -> HandlerResult<Instance> {
-    caller.check_document(&format!("{INSTANCES}/{service}/{}/{id}", node.name()))?;
+    let check = |service: &str| caller.check_document(&format!("{INSTANCES}/{service}/{}/{id}", node.name()));
+    check(service)?;
+    // Discovery ignores the case of a name, but the scope of a token does not.
+    if !caller.has_collection(INSTANCES) {
+        node.instances().spellings(service).iter().try_for_each(|spelling| check(spelling))?;
+    }
     node.instances().own(id).iter().try_for_each(|old| check_instance(caller, old))?;
     Ok(node.instances().register(service, id, spec).await?)
 }

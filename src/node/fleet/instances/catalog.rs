@@ -101,6 +101,11 @@ impl Catalog {
         }
     }
 
+    pub fn spellings(&self, service: &str) -> BTreeSet<String> {
+        let instances = self.group(service).into_iter().flat_map(|group| group.instances.values());
+        BTreeSet::from_iter(instances.map(|instance| &instance.service)).into_iter().cloned().collect()
+    }
+
     /// Reads the documents that have changed.
     pub fn update(&mut self, node: &DataNode) {
         self.register_again(node);

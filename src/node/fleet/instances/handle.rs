@@ -1,5 +1,6 @@
 //! The Rust API for instances, and the task that keeps the catalog current.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -109,6 +110,11 @@ impl Instances {
         self.catalog().own.with_check(check_id).map(|own| own.current())
     }
 
+    /// The names under which the instances of a service are registered. They differ only in case.
+    pub fn spellings(&self, service: &str) -> BTreeSet<String> {
+        self.catalog().spellings(service)
+    }
+
     /// The latest changes of an instance, oldest first.
     pub fn events(&self, service: &str, node: &str, id: &str) -> Result<Vec<ServiceEvent>, ServiceError> {
         let (address, _) = self.read(service, node, id)?;
@@ -182,9 +188,10 @@ impl Instances {
         let _registering = self.state().registering.lock();
         let old = self.own(&instance.id);
         let refuse = |cause| Err(ServiceError::Instance(cause));
-        let taken = |id: String| self.own_by_check(&id).filter(|other| other.id != instance.id).zip(Some(id));
-        if let Some((other, check_id)) = instance.check_ids().find_map(taken) {
-            return refuse(format!("the instance `{}` has the check id `{check_id}`: choose another one", other.id));
+        let is_taken = |id: &String| self.own_by_check(id).is_some_and(|other| other.id != instance.id);
+        // The caller may have no access to the other instance, so the error does not name it.
+        if let Some(check_id) = instance.check_ids().find(is_taken) {
+            return refuse(format!("another instance of this node has the check id `{check_id}`: choose another one"));
         }
         if old.is_none() && self.catalog().own.count() >= INSTANCES_MAX {
             return refuse(format!("a node can have {INSTANCES_MAX} instances: remove one with `folkmoot service rm`"));
