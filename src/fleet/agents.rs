@@ -53,7 +53,7 @@ pub enum AgentError {
     #[error("a task can have at most {AGENTS_MAX} agents: delete old ones with `folkmoot agent leave --forget`")]
     TooManyAgents,
     /// The data of the agent has too many keys.
-    #[error("the data of an agent can have at most {DATA_MAX} keys")]
+    #[error("the data of an agent can have at most {DATA_MAX} keys: remove one first")]
     TooMuchData,
     /// A value exceeds the size limit.
     #[error("{what} can have at most {VALUE_BYTES_MAX} bytes of JSON, but has {len}: store it in a document")]

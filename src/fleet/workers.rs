@@ -99,7 +99,7 @@ pub enum WorkerError {
     #[error(transparent)]
     Name(#[from] NameError),
     /// The worker would exceed a limit.
-    #[error("a worker can have at most {max} {what}")]
+    #[error("a worker can have at most {max} {what}: remove one first")]
     TooMany {
         /// What is counted.
         what: &'static str,

@@ -2,6 +2,7 @@
 //!
 //! The writes of peers and the decisions of the voters are never refused.
 
+use super::conflicts::MAILBOXES;
 use super::state::State;
 use super::write::WriteError;
 use crate::document::cell::is_removed_shares;
@@ -39,6 +40,8 @@ fn freed_by(address: &Address, op: &PlannedOp, state: &State) -> usize {
 /// True if the cluster needs this document to keep running, or to finish the work that it has accepted.
 fn is_essential(address: &Address, state: &State) -> bool {
     match address.collection() {
+        // A receiver that cannot acknowledge would get the same messages again.
+        MAILBOXES if address.id().starts_with("acknowledged/") => true,
         collection if Property::Bulk.holds_for(collection) => state.is_visible(address.as_str()),
         collection => collections::find(collection).is_some(),
     }

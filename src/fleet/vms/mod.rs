@@ -43,7 +43,7 @@ use crate::write::WriteError;
 pub const COLLECTION: &str = "vms";
 /// The name of a rule in the built-in schema. The rule is violated if two hosts report that they run the same VM.
 pub const ONE_HOST: &str = "one host runs a vm";
-/// The maximum number of disks of one VM. The same limit applies to its interfaces and to its snapshots.
+/// The maximum number of disks of one VM. The same limit applies to its interfaces and its visible snapshots.
 pub const PARTS_MAX: usize = 64;
 /// The state of a VM after its host's lease ended.
 pub const EXPIRED: &str = "expired";
@@ -150,7 +150,7 @@ pub enum VmError {
     #[error(transparent)]
     Name(#[from] NameError),
     /// The VM has reached its limit of these parts.
-    #[error("a VM can have at most {PARTS_MAX} {0}")]
+    #[error("a VM can have at most {PARTS_MAX} {0}: remove or hide one first")]
     TooMany(&'static str),
     /// A disk cannot become smaller.
     #[error("disk `{disk}` has {now} MiB and cannot shrink to {asked} MiB")]
@@ -368,7 +368,7 @@ impl Vm {
         if self.snapshots.contains(name) || self.hidden_snapshots.contains(name) {
             return Err(VmError::Snapshot(name.to_owned()));
         }
-        if self.snapshots.len() + self.hidden_snapshots.len() >= PARTS_MAX {
+        if self.snapshots.len() >= PARTS_MAX {
             return Err(VmError::TooMany("snapshots"));
         }
         Ok(vec![Edit::Add { field: "snapshots".into(), value: name.into() }])
@@ -538,6 +538,7 @@ mod tests {
     fn a_snapshot_is_added_and_hidden_and_its_name_is_not_given_twice() {
         let full: Vec<String> = (0..PARTS_MAX).map(|n| n.to_string()).collect();
         assert_eq!(vm(json!({ "snapshots": full })).snapshot("c"), Err(VmError::TooMany("snapshots")));
+        assert!(vm(json!({ "snapshots": full, "hidden_snapshots": [full[0]] })).snapshot("c").is_ok());
         let vm = vm(json!({ "snapshots": ["a", "b"], "hidden_snapshots": ["b"] }));
         assert_eq!(vm.snapshots, ["a".to_owned()].into());
         assert_eq!(vm.snapshot("a"), Err(VmError::Snapshot("a".into())));

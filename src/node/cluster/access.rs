@@ -206,8 +206,9 @@ impl<'a> AccessTokens<'a> {
         let mut created_ms: Vec<_> = tokens.iter().map(|token| token.created_ms).collect();
         created_ms.sort_unstable();
         let passed_ms = created_ms[tokens.len() - LATER_TOKENS_MIN];
-        // An import can bring back a deleted token. So a revoked token without an expiry is deleted only at the limit.
-        let end_ms = |token: &AccessToken| token.expires_ms.or((token.state == TokenState::Revoked).then_some(now_ms));
+        // An import can bring back a deleted token. So a revoked token is deleted before its expiry only at the limit.
+        let revoked_ms = |token: &AccessToken| (token.state == TokenState::Revoked).then_some(now_ms);
+        let end_ms = |token: &AccessToken| token.expires_ms.into_iter().chain(revoked_ms(token)).min();
         let ends = tokens.iter().filter_map(|token| Some((end_ms(token)?, &token.id)));
         let mut over: Vec<_> = ends.filter(|(end_ms, _)| *end_ms <= now_ms).collect();
         // At the limit, trust this node's clock, but only to make room for the new token.
@@ -362,6 +363,22 @@ mod tests {
         assert_eq!(node.history().restore(&request(at)).await.unwrap().left_alone[0].fields, [REVOCATION, REVOKED]);
         assert_eq!(tokens.check(&secret), Err(TokenRefusal::Revoked(token.id)));
         node.shutdown().await;
+    }
+
+    #[tokio::test]
+    #[ignore = "slow"]
+    async fn at_the_limit_a_revocation_makes_room() {
+        let node = Node::builder().start().await.unwrap();
+        let tokens = node.access_tokens();
+        let first = tokens.create(NewToken { ttl_ms: Some(86_400_000), ..request("first") }, "ada").await.unwrap();
+        let fields = node.read(&address(&first.token.id).unwrap()).unwrap().document.unwrap().view.fields;
+        let copy = |n: &usize| DocumentWrite::new(address(&format!("c.{n}")).unwrap(), WriteBody::Put(fields.clone()));
+        for numbers in Vec::from_iter(1..TOKENS_MAX).chunks(500) {
+            node.write(numbers.iter().map(copy).collect(), Durability::Memory).await.unwrap();
+        }
+        assert!(matches!(tokens.create(request("new"), "ada").await, Err(TokensError::TooMany)));
+        tokens.revoke(&first.token.id, "ada").await.unwrap();
+        tokens.create(request("new"), "ada").await.unwrap();
     }
 
     #[tokio::test]

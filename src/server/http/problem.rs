@@ -233,8 +233,8 @@ impl From<WriteError> for Problem {
             WriteError::TooLarge { .. } => Self::new(Kind::BodyTooLarge, said),
             WriteError::MemoryFull => advised(
                 Kind::MemoryFull,
-                "delete documents, or give the node more memory and check its setting `memory_budget`; reads and \
-                 deletions still work",
+                "delete documents (messages are in `mailboxes`), or give the node more memory and check its setting \
+                 `memory_budget`; reads and deletions still work",
             ),
             WriteError::Storage(trouble) => match trouble.is_full {
                 true => advised(

@@ -44,6 +44,10 @@ async fn a_node_at_its_budget_refuses_growth_but_reads_deletes_votes_and_replica
     full.ask("DELETE", "/v1/docs/a/2", &[("idempotency-key", "delete-the-second")], Value::Null).await.ok();
     full.post("/v1/locks/l", json!({ "holder": "ada", "lease_ms": 60_000 })).await.ok();
     cluster[0].http.put("a/3?durability=replicas:2", json!({ "n": 3 })).await.ok();
+    cluster[0].http.post("/v1/messages", json!({ "to": "fir", "body": 1, "from": "ops" })).await.ok();
+    full.shows("/v1/inboxes/fir", |page| page["items"][0]["body"] == 1).await;
+    let position = full.get("/v1/inboxes/fir").await.ok()["next"].clone();
+    full.post("/v1/inboxes/fir/acknowledge", json!({ "position": position })).await.ok();
     assert_eq!(full.get("/readyz").await.status, 200);
     assert_eq!(full.metric_where("folkmoot_bottleneck", "memory").await, 1.0);
     full.shows("/v1/alerts", |alerts| alerts.to_string().contains("bytes of the memory budget")).await;
