@@ -24,6 +24,7 @@ pub mod services;
 pub mod tasks;
 pub mod vector;
 pub mod vms;
+pub mod wall_clock;
 pub mod workers;
 pub mod write;
 

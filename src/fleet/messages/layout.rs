@@ -21,6 +21,7 @@ use serde_json::Value as Json;
 
 use super::message::{Message, OutgoingMessage, Priority, Recipient, TTL_MS_MAX};
 use super::position::{Mark, stream_hash};
+use crate::wall_clock::{WRONG_MS, plausible_ms};
 
 /// The id of the counter's document.
 pub const COUNTER: &str = "order";
@@ -70,12 +71,14 @@ impl<'s> Entry<'s> {
         self.suffix == DROPPED
     }
 
-    /// True if the time to live has ended.
+    /// True if the time to live has ended. A receiver skips such a message for good, so a wrong clock must not count.
     pub fn is_over(&self, replica: &Replica, now: Now) -> bool {
-        replica
-            .state()
-            .document(self.name)
-            .is_some_and(|it| is_over(it, |field| replica.arrivals().age_ms(it, field, now)))
+        let Some(document) = replica.state().document(self.name) else { return false };
+        let is_over_at =
+            |wall_ms| is_over(document, |field| replica.arrivals().age_ms(document, field, Now { wall_ms, ..now }));
+        // The number is at least the time of the previous message.
+        let was_sender_behind = || envelope(document).is_some_and(|it| it.at_ms.saturating_add(WRONG_MS) < self.number);
+        is_over_at(now.wall_ms) && (is_over_at(0) || !was_sender_behind() && is_over_at(plausible_ms(replica, now)))
     }
 
     pub fn mark(&self) -> Mark {

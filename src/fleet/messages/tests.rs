@@ -1,6 +1,6 @@
 use folkmoot_core::document::Write;
-use folkmoot_core::engine::Awaited;
 use folkmoot_core::engine::test_cluster::TestCluster;
+use folkmoot_core::engine::{Awaited, Now};
 use serde_json::json;
 
 use super::*;
@@ -264,4 +264,25 @@ fn an_invalid_message_is_refused_and_the_longest_names_fit() {
     );
     let page = read(&net, 0, &Inbox { name: "..".into(), groups: vec![name], task }, &Position::default());
     assert_eq!(page.messages().map(|message| &message.outgoing.body).collect::<Vec<_>>(), [&json!(null)]);
+}
+
+#[test]
+fn a_wrong_clock_ends_no_message_after_a_restart() {
+    const HOUR_MS: u64 = 3_600_000;
+    let (mut net, bob) = (TestCluster::new(2), Inbox::of("bob"));
+    let message = |body: &str| OutgoingMessage { ttl_ms: Some(60_000), ..OutgoingMessage::new("ada", "bob", body) };
+    net.now.wall_ms += HOUR_MS;
+    send(&mut net, 0, message("right clock"));
+    let behind = plan_send(net.replica(0), &message("1970"), KEPT, Now { wall_ms: 0, ..net.now }).unwrap();
+    behind.writes.into_iter().for_each(|(address, write)| net.write(0, address.as_str(), write));
+    net.run(1_000);
+    net.restart(1, None);
+    net.heal();
+    net.run(10_000);
+    let unread_in = |ahead_ms| {
+        let now = Now { wall_ms: net.now.wall_ms + ahead_ms, ..net.now };
+        bodies(&bob.read(net.replica(1), &Position::default(), 100, &|_| true, now).unwrap())
+    };
+    assert_eq!(unread_in(1_000 * HOUR_MS), ["right clock", "1970"], "the reader's clock is far ahead");
+    assert_eq!(unread_in(120_000), ["1970"], "only the stamp of a right clock can end a message");
 }

@@ -13,6 +13,7 @@ use super::working::address;
 use super::{Task, TaskError, TaskState, Tasks, task};
 use crate::deciding::decide;
 use crate::host::Host;
+use crate::wall_clock::plausible_ms;
 
 /// The collection with the settings of queues. A queue without a document has the defaults.
 pub const COLLECTION: &str = "queues";
@@ -42,7 +43,9 @@ pub fn read(replica: &Replica, queue: &str) -> Retention {
 
 /// Deletes a finished task and its agents, unless the task has changed since it was read. Call this on a voter.
 pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TaskError> {
-    let (host, address, decision) = (&tasks.host, address(&task.id)?, task::expire(task, tasks.host.now().wall_ms)?);
+    // With a time in the future, each new task with this id would count as finished.
+    let now_ms = tasks.host.look(|replica| plausible_ms(replica, tasks.host.now()));
+    let (host, address, decision) = (&tasks.host, address(&task.id)?, task::expire(task, now_ms)?);
     // Somebody may retry a failed task at this moment. And while the voters remember a task, a new task with its id
     // would count as finished. In a busy queue, most tasks are long forgotten and need no decision.
     let may_be_retried = task.state == TaskState::Failed;

@@ -55,16 +55,21 @@ impl Contact<'_> {
 /// True if the document is that of an automatic worker which has been silent for too long. `uptime_ms` is the age of
 /// this process.
 pub fn is_abandoned(replica: &Replica, name: &str, document: &Document, uptime_ms: u64, now: Now) -> bool {
-    let (age_ms, presence) = (|field| replica.arrivals().age_ms(document, field, now), Presence::WORKER);
-    let Some(added_ms) = age_ms(FIELD) else { return false };
-    let written_ms = [presence.heartbeat, presence.nodes].into_iter().filter_map(age_ms).min().unwrap_or(added_ms);
-    // A node that has failed could not record the silence.
-    let off_work_ms = |holder| replica.membership().off_work_ms(&holder, now).unwrap_or(uptime_ms);
-    let silent_ms = presence.holders(replica, name).into_iter().map(off_work_ms).fold(written_ms, u64::min);
-    silent_ms > presence.ttl_ms(replica, name).saturating_mul(KEPT_TTLS)
+    let presence = Presence::WORKER;
+    let silent_ms = |now| {
+        let age_ms = |field| replica.arrivals().age_ms(document, field, now);
+        let added_ms = age_ms(FIELD)?;
+        let written_ms = [presence.heartbeat, presence.nodes].into_iter().filter_map(age_ms).min().unwrap_or(added_ms);
+        // A node that has failed could not record the silence.
+        let off_work_ms = |holder| replica.membership().off_work_ms(&holder, now).unwrap_or(uptime_ms);
+        Some(presence.holders(replica, name).into_iter().map(off_work_ms).fold(written_ms, u64::min))
+    };
+    silent_ms(now) > Some(presence.ttl_ms(replica, name).saturating_mul(KEPT_TTLS))
         && replica.documents().show(name, document).is_some_and(|view| {
             let worker = worker_of(name, &view.fields, false);
-            worker.automatic && (worker.status != Status::Draining || silent_ms > DRAINED_KEPT_MS)
+            // The removal ends the drain, so no wall clock may cause it.
+            let is_drain_over = || silent_ms(Now { wall_ms: 0, ..now }) > Some(DRAINED_KEPT_MS);
+            worker.automatic && (worker.status != Status::Draining || is_drain_over())
         })
 }
 

@@ -1,4 +1,6 @@
 use folkmoot_core::document::builtin;
+use folkmoot_core::engine::Now;
+use folkmoot_core::engine::test_cluster::TestCluster;
 
 use super::*;
 
@@ -144,4 +146,22 @@ fn workers_that_do_not_fit_are_counted_by_reason() {
     let assignment = assign(&fleet.collect::<Vec<_>>(), &taken, &needs, 10).unwrap();
     assert_eq!(assignment.candidates, []);
     assert_eq!(assignment.left_out, REASONS.map(|(reason, _)| (reason.to_owned(), 1)).into());
+}
+
+#[test]
+fn a_clock_in_the_future_removes_no_drained_worker() {
+    const YEAR_MS: u64 = 365 * 86_400_000;
+    let mut net = TestCluster::new(1);
+    for status in ["active", "draining"] {
+        net.put(0, &format!("workers/{status}"), json!({ "automatic": { "host": "ash" }, "status": status }));
+    }
+    net.run(1_000);
+    net.restart(0, None);
+    let removed_at = |now| {
+        ["workers/active", "workers/draining"].map(|name| {
+            automatic::is_abandoned(net.replica(0), name, net.replica(0).state().document(name).unwrap(), 0, now)
+        })
+    };
+    assert_eq!(removed_at(Now { wall_ms: net.now.wall_ms + YEAR_MS, ..net.now }), [true, false]);
+    assert_eq!(removed_at(Now { mono_us: net.now.mono_us + 1_000 * YEAR_MS, ..net.now }), [true, true]);
 }

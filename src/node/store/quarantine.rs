@@ -157,7 +157,13 @@ pub(super) fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn free_name(data_dir: &Path, prefix: &str) -> PathBuf {
-    let stamp = utc(SystemTime::now());
+    // A power cut can damage the store and reset the clock. The names must still sort in the order of their creation.
+    let stamp_of = |entry: fs::DirEntry| {
+        let stamp = entry.file_name().to_str()?.strip_prefix(prefix)?.split('-').nth(1)?.to_owned();
+        stamp.starts_with(|first: char| first.is_ascii_digit()).then_some(stamp)
+    };
+    let earlier = fs::read_dir(data_dir).into_iter().flatten().flatten().filter_map(stamp_of);
+    let stamp = earlier.fold(utc(SystemTime::now()), Ord::max);
     let plain = data_dir.join(format!("{prefix}-{stamp}"));
     let numbered = (2u32..).map(|n| data_dir.join(format!("{prefix}-{stamp}-{n}")));
     std::iter::once(plain.clone()).chain(numbered).find(|path| fs::symlink_metadata(path).is_err()).unwrap_or(plain)
@@ -213,5 +219,14 @@ mod tests {
             let names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
             assert_eq!(names.len(), 2, "{names:?}");
         }
+    }
+
+    #[test]
+    fn the_newest_damaged_store_comes_last_even_if_the_clock_went_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let earlier = dir.path().join("store.damaged-29990101T000000Z");
+        [&earlier, &store_dir(dir.path())].into_iter().for_each(|path| fs::create_dir(path).unwrap());
+        let newest = quarantine(dir.path(), "because").unwrap();
+        assert_eq!(quarantined(dir.path()), [earlier, newest]);
     }
 }

@@ -152,9 +152,11 @@ impl From<PastError> for Problem {
         match error {
             PastError::Name(error) => error.into(),
             PastError::Write(error) => error.into(),
-            PastError::Moment(_) | PastError::NoCheckpoint(_) | PastError::OtherCluster { .. } | PastError::NoWrite => {
-                Self::new(Kind::BadTime, said)
-            }
+            PastError::Moment(_)
+            | PastError::NoCheckpoint(_)
+            | PastError::WrongClock(_)
+            | PastError::OtherCluster { .. }
+            | PastError::NoWrite => Self::new(Kind::BadTime, said),
             PastError::NoDocument { .. } => Self::new(Kind::NotFound, said),
             PastError::Ambiguous(_) => Self::new(Kind::BadName, said),
             PastError::Archive(_) => Self::new(Kind::NoHistory, said),

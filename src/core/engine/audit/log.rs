@@ -71,6 +71,8 @@ pub struct Audit {
     left_out: u64,
     /// The time of the next check for records that are too old, on the monotonic clock.
     pub(super) aged_ms: u64,
+    /// The time of the first such check.
+    pub(super) first_aged_ms: Option<u64>,
     pub(super) rows: Rows,
 }
 
@@ -130,6 +132,7 @@ impl Audit {
             published: None,
             left_out: 0,
             aged_ms: 0,
+            first_aged_ms: None,
             rows: Rows::default(),
             keys,
         }

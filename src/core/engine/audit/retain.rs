@@ -12,6 +12,8 @@ const KEPT_RECORDS: usize = RECORDS_MAX / 4 * 3;
 const KEPT_BYTES: usize = BYTES_MAX / 4 * 3;
 /// The interval between checks for records that are too old, in ms.
 const LOOK_MS: u64 = 60_000;
+/// No record counts as too old for this long after a start, in ms. A host can boot with a clock that is years ahead.
+const DISTRUST_MS: u64 = 3_600_000;
 /// The minimum time between two cuts of old records, in ms. Each cut adds a record. So the audit would never shrink if
 /// records were removed one at a time.
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -60,7 +62,8 @@ impl Audit {
         }
         self.aged_ms = cx.now.mono_ms() + LOOK_MS;
         let retention = Retention { records_max: u64::MAX, ..Retention::default() };
-        if self.is_old(retention.keep_ms, cx.now.wall_ms) {
+        let is_trusted = cx.now.mono_ms() >= *self.first_aged_ms.get_or_insert(cx.now.mono_ms()) + DISTRUST_MS;
+        if is_trusted && self.is_old(retention.keep_ms, cx.now.wall_ms) {
             self.cut(retention, cx);
         }
     }

@@ -239,6 +239,11 @@ fn old_records_are_removed_even_if_there_are_few() {
     let year_ms = Retention::default().keep_ms;
     world.pass(year_ms / 2);
     policy(&mut world, 2);
+    world.now.wall_ms += 10 * year_ms;
+    world.restart(0, None);
+    (0..9).for_each(|_| world.settle());
+    assert_eq!(first(&world), 0, "a start with a wrong clock removes nothing");
+    world.now.wall_ms -= 10 * year_ms;
     world.pass(year_ms / 2 - 3_600_000);
     world.settle();
     assert_eq!(first(&world), 0, "no record is a year old");

@@ -21,6 +21,12 @@ pub enum PastError {
     /// No checkpoint has this id.
     #[error("this node knows no checkpoint `{0}`: `folkmoot checkpoint ls` lists them")]
     NoCheckpoint(String),
+    /// The checkpoint with this id has a time that is too early.
+    #[error(
+        "the checkpoint {0} was written with a clock that was behind, so its time is unknown. Give a time instead, or \
+         compare it with `folkmoot checkpoint diff`"
+    )]
+    WrongClock(String),
     /// The checkpoint is from another cluster.
     #[error(
         "the checkpoint {id} is from another cluster, such as the one before `run --restore`, so this history does not \

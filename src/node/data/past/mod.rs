@@ -20,6 +20,7 @@ mod versions;
 mod view;
 
 pub use error::PastError;
+pub(crate) use moment::was_clock_behind;
 pub use moment::{Moment, ParseMomentError};
 pub use state::{History, PastPage, selection};
 pub(crate) use state::{Reader, State, show_copy};

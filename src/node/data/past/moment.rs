@@ -2,13 +2,16 @@
 
 use std::str::FromStr;
 
-use folkmoot_contract::{NOW, Time};
+use folkmoot_contract::{CheckpointView, NOW, Time};
 use folkmoot_core::clock::{Clock, HybridTime, Millis};
 use folkmoot_core::history::archive::Selection;
 
 use super::PastError;
 use crate::runtime::shared::block_in_place;
 use crate::{Broken, History, SessionToken};
+
+/// The clocks of the members that write to one destination can differ by this much.
+const SKEW_MS_MAX: u64 = 10_000;
 
 /// A point in the history of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,6 +72,14 @@ fn token_of_dot(text: &str) -> Option<SessionToken> {
     Some(SessionToken::of_write(&replica.parse().ok()?, seq.parse().ok()?))
 }
 
+/// True if the clock of the checkpoint's writer was behind. The checkpoint can then be of any later time.
+///
+/// The time in an id never goes back. But an id from the future only shows that an earlier clock was ahead.
+pub(crate) fn was_clock_behind(checkpoint: &CheckpointView, now_ms: u64) -> bool {
+    let named_ms = checkpoint.id.split('-').nth(1).and_then(|ms| ms.parse::<u64>().ok());
+    named_ms.is_some_and(|ms| (checkpoint.at.saturating_add(SKEW_MS_MAX)..=now_ms).contains(&ms))
+}
+
 impl History {
     /// The stamp of a moment. For [`Moment::Now`], all later writes of this node have a later stamp.
     pub async fn time_of(&self, moment: &Moment) -> Result<HybridTime, PastError> {
@@ -95,6 +106,9 @@ impl History {
             let view = self.view(&Selection::document(""), HybridTime(0)).await?;
             let start = view.complete_from().filter(|start| *start > HybridTime(0)).map(Time);
             return Err(PastError::OtherCluster { id: id.to_owned(), start });
+        }
+        if was_clock_behind(&checkpoint, self.node.wall_ms()) {
+            return Err(PastError::WrongClock(id.to_owned()));
         }
         Ok(HybridTime::end_of_ms(checkpoint.at))
     }

@@ -13,6 +13,9 @@ use super::inspection::{condition, quoted, time};
 use crate::cluster::lock::Lock;
 use crate::monitoring::Monitor;
 
+/// A wrong time zone is no reason to ignore a run.
+const AHEAD_MS_MAX: u64 = 86_400_000;
+
 /// A holder that dies reports no end. Only voters see that its lease is over.
 #[derive(Default)]
 pub(super) struct Jobs {
@@ -39,6 +42,7 @@ impl Jobs {
                     self.lost.insert(key, is_lost);
                 }
             }
+            drop_future(&mut runs, now);
             conditions.extend(failed(&name, &runs).into_iter().chain(missed(&name, &runs, now)));
         }
         Some(conditions)
@@ -62,6 +66,14 @@ fn seems_free(replica: &Replica, lock: &str, now: Now) -> bool {
     let ballots = replica.ballots();
     ballots.is_voter(&replica.id().node)
         && (!ballots.is_lock_held(lock) || replica.membership().lease(lock, now) == LeaseState::Expired)
+}
+
+/// A run by a host whose clock was far ahead would hide all later runs. If all runs are ahead, this clock is behind.
+fn drop_future(runs: &mut Runs, now: Now) {
+    let is_past = |run: &Run| run.started_ms <= now.wall_ms.saturating_add(AHEAD_MS_MAX);
+    if runs.items.iter().any(is_past) {
+        runs.items.retain(is_past);
+    }
 }
 
 /// The run of the newest period, even if somebody has repeated an older one since. Only periods of one length sort by
@@ -104,4 +116,26 @@ fn missed(name: &str, runs: &Runs, now: Now) -> Option<Condition> {
     };
     let intervals = now.wall_ms.saturating_sub(*started_ms) as f64 / every_ms as f64;
     Some(Condition { value: Some(intervals), ..condition("job_missed", name, text, advice) })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_run_from_the_future_hides_no_failure() {
+        let run = |period: &str, state: &str, ms: u64| {
+            json!({
+                "period": period, "state": state, "holder": "ash", "token": 1, "id": "", "started_ms": ms,
+            })
+        };
+        let items = [run("2026", "failed", 1_000 * AHEAD_MS_MAX), run("2099", "done", 9_000 * AHEAD_MS_MAX)];
+        let mut runs = Runs::deserialize(json!({ "items": items })).unwrap();
+        drop_future(&mut runs, Now { wall_ms: 0, mono_us: 0 });
+        assert_eq!(runs.items.len(), 2, "this node has started in 1970");
+        drop_future(&mut runs, Now { wall_ms: 1_001 * AHEAD_MS_MAX, mono_us: 0 });
+        assert!(failed("backup", &runs).is_some());
+    }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use folkmoot_contract::{CheckpointView, KeepCheckpoints};
+use folkmoot_fleet::wall_clock::plausible_ms;
 
 use super::catalog::{CHANGES, VERIFIED, ids_in, new_series, parse_id, series_of};
 use super::error::{CheckpointsError, Result};
@@ -54,7 +55,8 @@ impl Writer {
         }
         let listing = self.destination.list("").await?;
         let (mut changes, mut files) = (ids_in(&listing, CHANGES), ids_in(&listing, VERIFIED));
-        let is_young = |(ms, series): &(u64, &str)| kept_ms.get(*series).is_some_and(|kept| ms + kept > latest.at);
+        let now_ms = latest.at.min(plausible_ms(&node.inner.replica.read(), node.now()));
+        let is_young = |(ms, series): &(u64, &str)| kept_ms.get(*series).is_some_and(|kept| ms + kept > now_ms);
         let ids = changes.iter().chain(&files).filter_map(|id| parse_id(id));
         let young: BTreeSet<String> = ids.filter(is_young).map(|(_, series)| series.to_owned()).collect();
         let is_old = |id: &String| kept_ms.contains_key(series_of(id)) && !young.contains(series_of(id));

@@ -10,6 +10,7 @@ use super::catalog::{CHAIN_FILES_MAX, CHANGES, VERIFIED, ids_in, name_in, parse_
 use super::destination::Destination;
 use super::error::{CheckpointsError, Result};
 use super::reading::{Export, Input, Reading};
+use crate::data::past::was_clock_behind;
 use crate::runtime::handle::wall_ms;
 use crate::store::{CheckpointKeys, Cipher};
 
@@ -17,8 +18,6 @@ use crate::store::{CheckpointKeys, Cipher};
 const FAILED_WITHIN_MS: u64 = 3_000;
 /// Among files within this time, the number of ops decides, because a member behind a slow link ships old data.
 const CONCURRENT_MS: u64 = 60_000;
-/// The clocks of the members that write to one destination can differ by this much.
-const SKEW_MS_MAX: u64 = 10_000;
 /// A running cluster can merge or delete a file while it is read.
 const ATTEMPTS: usize = 3;
 
@@ -116,15 +115,7 @@ impl Source {
     }
 
     fn is_in_time(&self, view: &CheckpointView) -> bool {
-        let named_ms = parse_id(&view.id).map_or(view.at, |(ms, _)| ms);
-        let at_ms = match view.unreadable {
-            Some(_) => named_ms,
-            // Ids never go back. So the clock of the writer was behind, and the file can be of any later time. But an
-            // id from the future only shows that an earlier clock was ahead.
-            None if (view.at.saturating_add(SKEW_MS_MAX)..=wall_ms()).contains(&named_ms) => u64::MAX,
-            None => view.at,
-        };
-        at_ms <= self.until_ms
+        latest_ms(view) <= self.until_ms
     }
 
     async fn last_header(&self, name: &str) -> Result<Header> {
@@ -239,6 +230,15 @@ impl Source {
     }
 }
 
+/// The latest time at which a file can have been written.
+fn latest_ms(view: &CheckpointView) -> u64 {
+    match view.unreadable {
+        Some(_) => parse_id(&view.id).map_or(view.at, |(ms, _)| ms),
+        None if was_clock_behind(view, wall_ms()) => u64::MAX,
+        None => view.at,
+    }
+}
+
 /// Hosts rarely fail in the same instant. So the last one ships without a quorum, but lacks nothing. Only a member that
 /// went on without it can have a better file.
 fn retain_rivals(all: &mut Vec<CheckpointView>, best: &CheckpointView, last_seen_ms: &BTreeMap<String, u64>) {
@@ -246,7 +246,7 @@ fn retain_rivals(all: &mut Vec<CheckpointView>, best: &CheckpointView, last_seen
     let quorum_ms = own.map(|view| view.at).max().unwrap_or_default();
     let went_on = |other: &CheckpointView| {
         let lost_ms = last_seen_ms.get(&other.node).map_or(0, |ms| ms.saturating_add(FAILED_WITHIN_MS));
-        !best.quorum && best.missing.contains(&other.node) && other.at > lost_ms.max(quorum_ms)
+        !best.quorum && best.missing.contains(&other.node) && latest_ms(other) > lost_ms.max(quorum_ms)
     };
     all.retain(|other| other.id == best.id || other.cluster != best.cluster || went_on(other));
 }
@@ -309,6 +309,9 @@ mod tests {
             candidates(&all).len()
         };
         assert_eq!([50_200, 60_000].map(choices), [1, 2]);
+        let mut all = vec![last.clone(), CheckpointView { at: 5, ..view(60_000, "b") }];
+        retain_rivals(&mut all, &last, &[("b".to_owned(), 50_000)].into());
+        assert_eq!(candidates(&all).len(), 2, "b went on with its clock in 1970");
     }
 
     #[test]
