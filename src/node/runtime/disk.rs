@@ -188,7 +188,7 @@ fn run_flush(node: &Runtime, store: &mut Store, log: &LogDir, ticket: Ticket, fl
             node.input(Input::RedoSynced { ticket });
             node.wake_writers();
             node.moved();
-        } else if step == FlushStep::Applied && !flush.is_commit && node.pressure.is_low() {
+        } else if !flush.is_commit && node.pressure.is_low() {
             node.pressure.pace(since.elapsed());
         }
         since = Instant::now();

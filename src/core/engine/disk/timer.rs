@@ -2,12 +2,12 @@
 
 use crate::engine::Now;
 
-/// Up to this number of members, each batch of a peer starts a commit at once.
-const EAGER_MEMBERS: usize = 5;
-/// Each further member adds this much to the pause before a commit that nobody waits for, in µs.
-const LAZY_US_EACH: u64 = 40_000;
-/// With this many members, the pause reaches its maximum of 1.4 s. Two syncs write about 16 KB.
-const LAZY_MEMBERS_MAX: usize = 40;
+/// The least pause before a commit that nobody waits for, in µs.
+const LAZY_US_MIN: u64 = 100_000;
+/// In a larger cluster, the pause is this long for each member, in µs.
+const LAZY_US_EACH: u64 = 35_000;
+/// The longest pause. Two syncs write about 16 KB.
+const LAZY_US_MAX: u64 = 1_400_000;
 
 #[derive(Debug, Default)]
 pub(in crate::engine) struct CommitTimer {
@@ -31,11 +31,10 @@ impl CommitTimer {
         self.votes_due_us = Some(self.votes_due_us.map_or(at_us, |due_us| due_us.min(at_us)));
     }
 
-    /// Call this after a change that nobody waits for. Each member writes a little all the time. In a large cluster, a
-    /// sync for each of these batches would wear the disk out. Their authors have stored them already.
+    /// Call this after a change that nobody waits for. A sync for each batch of a peer would cost more than all the rest
+    /// of its work, and wear the disk out. The authors have stored their batches already.
     pub fn touch_lazily(&mut self, members: usize) {
-        let further = members.min(LAZY_MEMBERS_MAX).saturating_sub(EAGER_MEMBERS) as u64;
-        self.lazy_due_us = Some(self.committed_us + further * LAZY_US_EACH);
+        self.lazy_due_us = Some(self.committed_us + (members as u64 * LAZY_US_EACH).clamp(LAZY_US_MIN, LAZY_US_MAX));
     }
 
     /// Call this if somebody has begun to wait for the batches of peers.
