@@ -48,11 +48,11 @@ cluster nodes="3":
 
 # Measure the core and local clusters, and show the targets. `cargo bench` times the hot paths with criterion.
 bench *args:
-    cargo run --release --bin folkmoot-bench -- {{args}}
+    cargo run --profile dist --bin folkmoot-bench -- {{args}}
 
 # Compare with etcd, Redis and NATS, and check all targets (Debian: etcd-server, redis-server, nats-server).
 bench-peers out="docs/testing" *args:
-    cargo run --release --bin folkmoot-bench -- peers --out {{out}} {{args}}
+    cargo run --profile dist --bin folkmoot-bench -- peers --out {{out}} {{args}}
 
 # Plot the costs of up to 5 million cells, and of up to 1,000 simulated nodes. Needs 7 GB of memory.
 bench-growth out="docs/testing" *args:
@@ -66,7 +66,7 @@ load *args:
 soak-nodes *args:
     cargo run --release --bin folkmoot-bench -- soak --out target/soak {{args}}
 
-# Count the instructions of the hot paths, and store the counts as the baseline for CI. Needs valgrind.
+# Count the instructions and allocations of the hot paths, and store them as the baseline for CI. Needs valgrind.
 instructions-baseline:
     FOLKMOOT_INSTRUCTIONS=write cargo test --locked --profile checked --test instructions -- --ignored no_hot_path
 

@@ -22,7 +22,7 @@ use crate::{
 /// result is shown next to its target. The second part measures local clusters of 3 and 5 processes over HTTP. It
 /// reports the replication delay, durable writes per second, network traffic, and the time to recover from a partition.
 /// The third part is `folkmoot-bench writes`. It is left out if you use `--only` or `--store`.
-/// Use a release build. Compare results only if they come from the same run on the same machine.
+/// Build with `--profile dist`. Compare results only if they come from the same run on the same machine.
 #[derive(Debug, Clone, Parser)]
 #[command(
     name = "folkmoot-bench",
@@ -165,11 +165,10 @@ async fn measure(args: &BenchArgs, output: Output) -> Result<Vec<Measurement>, E
 
 /// The profile of this build. Warns if it is a debug build.
 pub(super) fn profile(output: Output) -> &'static str {
-    if !cfg!(debug_assertions) {
-        return "release";
+    if cfg!(debug_assertions) {
+        output.say("This is a debug build, which is much slower than the packages. Build with --profile dist.");
     }
-    output.say("This is a debug build, which is much slower than a release build. Build with --release.");
-    "debug"
+    env!("BUILD_PROFILE")
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@
 //! Redis and NATS, and checks all targets. `growth` measures larger and larger sizes. Both use `run` to run their
 //! parts, `page` to write the results, and `plot` to draw them. `part` takes one measurement in a new process.
 //! `metrics` measures the cost of metrics and alerts. `queues` compares claims from long and short queues.
-//! `sustained` compares long runs of writes with etcd and Redis. `scratch` removes the data of a run.
+//! `sustained` compares long runs with etcd, Redis and nginx. `scratch` removes the data of a run.
 //! `replay` feeds a production trace to a cluster. `trial` runs a large fleet for an hour, with the trace and faults.
 
 #[path = "../../src/allocator.rs"]

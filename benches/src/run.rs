@@ -107,8 +107,8 @@ impl Run {
         }
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         page.paragraph(&format!(
-            "`folkmoot-bench {command}` wrote this page. All figures are from one run of {} s, with a {} build of \
-             Folkmoot {} on a machine with {}. Your figures will differ.",
+            "`folkmoot-bench {command}` wrote this page. All figures are from one run of {} s, with the profile `{}` \
+             of Folkmoot {} on a machine with {}. Your figures will differ.",
             self.start.elapsed().as_secs(),
             self.profile,
             env!("CARGO_PKG_VERSION"),

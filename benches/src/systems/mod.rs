@@ -1,9 +1,10 @@
 //! Starts Folkmoot and the systems that it is compared with, on the loopback interface.
 //!
-//! `servers` starts and stops any of them. `etcd`, `redis` and `nats` have the flags of one system each.
+//! `servers` starts and stops any of them. The other files have the flags of one system each.
 
 mod etcd;
 mod nats;
+pub mod nginx;
 mod redis;
 mod servers;
 

@@ -1,9 +1,10 @@
 //! The running processes of one system.
 
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use folkmoot_client::Client;
 use folkmoot_lab::cluster::directory;
 use folkmoot_lab::driver::{Driver, Fault, NodeInfo};
 use folkmoot_lab::processes::{Plan, wait_for_voters};
@@ -29,9 +30,19 @@ pub struct Servers {
 impl Servers {
     /// Starts the nodes in a new directory below `parent`. Waits until they accept writes.
     pub async fn start(system: Protocol, nodes: usize, parent: &Path) -> Result<Self, Error> {
+        Self::start_with(system, nodes, parent, None).await
+    }
+
+    /// `program` runs the nodes of Folkmoot, in place of this program.
+    pub async fn start_with(
+        system: Protocol,
+        nodes: usize,
+        parent: &Path,
+        program: Option<PathBuf>,
+    ) -> Result<Self, Error> {
         let (dir, _) = directory(Some(parent.join(format!("{system:?}-{nodes}"))))?;
         let (children, addresses) = match system {
-            Protocol::Folkmoot => return Self::folkmoot(nodes, &dir).await,
+            Protocol::Folkmoot => return Self::folkmoot(nodes, &dir, program).await,
             Protocol::Etcd => etcd::start(nodes, &dir).await?,
             Protocol::Redis => redis::start(nodes, &dir).await?,
             Protocol::Nats => nats::start(nodes, &dir).await?,
@@ -39,9 +50,9 @@ impl Servers {
         Ok(Self { system, addresses, children, nodes: None })
     }
 
-    async fn folkmoot(nodes: usize, dir: &Path) -> Result<Self, Error> {
+    async fn folkmoot(nodes: usize, dir: &Path, program: Option<PathBuf>) -> Result<Self, Error> {
         let names = (1..=nodes).map(|n| format!("node-{n}")).collect();
-        let plan = Plan { names, dir: dir.into(), host_report: true, ..Plan::default() };
+        let plan = Plan { names, dir: dir.into(), host_report: true, program, ..Plan::default() };
         let cluster = Driver::start(plan).await?;
         if nodes > 1 {
             wait_for_voters(&cluster.clients()).await?;
@@ -56,12 +67,23 @@ impl Servers {
         Server::new(self.system.name(), self.system, &self.addresses[0])
     }
 
+    /// A client of each node. Empty if the system is not Folkmoot.
+    pub fn folkmoot_clients(&self) -> Vec<Client> {
+        self.nodes.iter().flat_map(Driver::clients).collect()
+    }
+
+    pub fn process_ids(&self) -> Result<Vec<u32>, Error> {
+        let nodes = self.nodes.iter().flat_map(Driver::nodes).map(|node| node.pid);
+        self.children.iter().map(Child::id).chain(nodes).collect::<Option<_>>().ok_or_else(|| self.ended())
+    }
+
     /// The memory of all processes. `bytes_of` measures the process with a given id.
     pub fn memory(&self, bytes_of: fn(u32) -> Option<u64>) -> Result<u64, Error> {
-        let ids =
-            self.children.iter().map(Child::id).chain(self.nodes.iter().flat_map(Driver::nodes).map(|node| node.pid));
-        let bytes: Option<u64> = ids.map(|id| bytes_of(id?)).sum();
-        bytes.ok_or_else(|| Error::Failed(format!("{} has ended", self.system.name())))
+        self.process_ids()?.into_iter().map(bytes_of).sum::<Option<u64>>().ok_or_else(|| self.ended())
+    }
+
+    fn ended(&self) -> Error {
+        Error::Failed(format!("{} has ended", self.system.name()))
     }
 
     /// Kills the processes, and waits until they are gone.

@@ -14,7 +14,7 @@ mod watch;
 pub use command::{WritesArgs, measure, writes};
 pub use load::{KEYS, Protocol, Server};
 pub use report::{Rounds, Speed};
-pub use requests::{ETCD_LEASE, LEASE_S, Request, nats_message, nats_request};
+pub use requests::{BATCH_LEN, ETCD_LEASE, LEASE_S, Request, nats_message, nats_request};
 
 /// The numbers of clients that write at the same time.
 const CLIENTS: [usize; 3] = [1, 8, 64];

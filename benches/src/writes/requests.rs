@@ -12,6 +12,8 @@ use super::load::Protocol;
 pub const LEASE_S: u64 = 3_600;
 /// The id of the lease that all locks in etcd share.
 pub const ETCD_LEASE: i64 = 1;
+/// The number of documents in a [`Request::Batch`].
+pub const BATCH_LEN: u64 = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
@@ -25,6 +27,10 @@ pub enum Request {
     LocalRead,
     /// Acquires a lock that was never used.
     Lock,
+    /// A merge patch of an existing document. Only Folkmoot has it.
+    Patch,
+    /// Writes [`BATCH_LEN`] documents at once. Only Folkmoot has it.
+    Batch,
 }
 
 /// The parts of one request.
@@ -61,6 +67,19 @@ impl Request {
                 write!(out, "POST /v1/locks/l{n}")?;
                 write!(body, r#"{{"holder":"bench","lease_ms":{}}}"#, LEASE_S * 1_000)
             }
+            Self::Patch => {
+                write!(out, "PATCH /v1/docs/bench/{key}")?;
+                write!(body, r#"{{"v":"{value}"}}"#)
+            }
+            Self::Batch => {
+                write!(out, "POST /v1/batch")?;
+                for n in 0..BATCH_LEN {
+                    let (before, value) = (if n == 0 { r#"{"writes":["# } else { "," }, &value[2..]);
+                    write!(body, r#"{before}{{"op":"put","collection":"bench","id":"{key}{n:02}","#)?;
+                    write!(body, r#""fields":{{"v":"{value}{n:02}"}}}}"#)?;
+                }
+                write!(body, "]}}")
+            }
         }
     }
 
@@ -77,6 +96,7 @@ impl Request {
             }
             Self::Read | Self::LocalRead => write!(out, "*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len())?,
             Self::Lock => write!(out, "SET l{n} bench NX EX {LEASE_S}\r\n")?,
+            Self::Patch | Self::Batch => return Err(io::ErrorKind::Unsupported.into()),
         }
         if matches!(self, Self::ReplicatedWrite | Self::Lock) { write!(out, "WAIT 1 0\r\n") } else { Ok(()) }
     }
@@ -92,6 +112,7 @@ impl Request {
                 let len = IF_ABSENT.len();
                 write!(out, "HPUB $KV.bench.l{n} in.{inbox} {len} {}\r\n{IF_ABSENT}bench\r\n", len + "bench".len())
             }
+            Self::Patch | Self::Batch => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 

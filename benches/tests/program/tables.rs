@@ -61,10 +61,18 @@ async fn queues_compares_both_lengths() {
 }
 
 #[tokio::test]
-#[ignore = "needs `etcd`"]
-async fn sustained_compares_with_etcd() {
-    let report = run(&["--json", "sustained", "--seconds=1", "--documents=200"], &[]).await.json();
+#[ignore = "needs `etcd` and `nginx`"]
+async fn sustained_measures_every_target() {
+    let program = env!("CARGO_BIN_EXE_folkmoot-bench");
+    let report =
+        run(&["--json", "sustained", "--seconds=1", "--documents=200", "--program", program], &[]).await.json();
+    assert!(program.ends_with(&format!("/{}/folkmoot-bench", report["profile"].as_str().unwrap())), "{report}");
+    assert_eq!(report["embedded_profile"], report["profile"]);
     let figures = report["figures"].as_array().unwrap();
-    assert!(figures.iter().any(|figure| figure["name"] == "sustained writes: Folkmoot / etcd"), "{report}");
-    assert!(figures.iter().all(|figure| figure["value"].as_f64() > Some(0.0)), "{report}");
+    assert_eq!(figures.iter().filter(|figure| figure["target"].is_string()).count(), 7, "{report}");
+    // In so short a run, the counters of a receiver may not move.
+    let (costs, others): (Vec<_>, Vec<_>) =
+        figures.iter().partition(|figure| figure["name"].as_str().unwrap().contains("of a receiver"));
+    assert!(costs.len() == 3 && costs.iter().all(|figure| figure["value"].as_f64() >= Some(0.0)), "{report}");
+    assert!(others.iter().all(|figure| figure["value"].as_f64() > Some(0.0)), "{report}");
 }
