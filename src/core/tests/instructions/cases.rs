@@ -8,10 +8,12 @@ use folkmoot_core::document::batch::{Batch, Dots, OpReader, OpRef, OwnSlots};
 use folkmoot_core::document::{Address, CellKey, Edit, Write};
 use serde_json::json;
 
-use crate::counted;
+use crate::counts::counted;
 use crate::fixture::{DOCUMENTS, Node, address, field};
 
 pub const REPEATS: usize = 500;
+/// The core does the same work in every run.
+pub const ROUNDS: usize = 1;
 
 pub const CASES: [(&str, fn()); 10] = [
     ("write-field", || write(&mut Node::filled(), set)),
