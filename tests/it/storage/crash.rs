@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::harness::{Cluster, Http, Launch, until};
 use crate::storage::durability::Workload;
 
-/// The number of power cuts for each store. `just crash` makes more.
+/// The number of power cuts for each store, before the last one, which hits a receiver. `just crash` makes more.
 fn rounds() -> usize {
     std::env::var("FOLKMOOT_CRASH_ROUNDS").ok().map_or(4, |text| text.parse().expect("FOLKMOOT_CRASH_ROUNDS"))
 }
@@ -77,9 +77,13 @@ async fn power_is_cut(store: &str) {
     let mut mounted = mount(0);
     let mut node = Launch::new(&mounted.0, "n", store).start().await;
     let mut workload = Workload::default();
-    for round in 0..rounds() {
-        workload.run_until_killed(&mut node, round % 4 == 1).await;
+    for round in 0..=rounds() {
+        match round < rounds() {
+            true => workload.run_until_killed(&mut node, round % 4 == 1).await,
+            false => workload.receive_until_killed(&mut node).await,
+        }
         match round % 5 {
+            _ if round == rounds() => {}
             // Cut the power right after a start, while the node flushes the replayed log.
             2 => {
                 node.restart().await;
@@ -105,7 +109,7 @@ async fn power_is_cut(store: &str) {
     }
     node.kill();
     drop(mounted);
-    eprintln!("{store}: {} acknowledged writes survived {} power cuts", workload.acknowledged(), rounds());
+    eprintln!("{store}: {} acknowledged writes survived {} power cuts", workload.acknowledged(), rounds() + 1);
 }
 
 #[tokio::test]

@@ -1,14 +1,15 @@
 //! Acknowledged writes and a voter's promises survive if the process is killed or stopped.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, select_all};
 use serde_json::{Value, json};
 
 use crate::harness::files::{self, FLUSH_BYTES};
-use crate::harness::{Cluster, Http, Node};
+use crate::harness::{Cluster, Http, Launch, Node};
 
 const ROUNDS: usize = 20;
 const CLIENTS: usize = 8;
@@ -48,6 +49,17 @@ async fn kill_minus_nine_loses_no_acknowledged_write_on_sled() {
 #[ignore = "slow"]
 async fn kill_minus_nine_loses_no_acknowledged_write_on_redb() {
     killed_again_and_again("redb", rounds()).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_killed_receiver_keeps_the_writes_that_it_confirmed() {
+    for store in ["sled", "redb"] {
+        let (mut cluster, mut workload) = (Cluster::start_on(&[store]).await, Workload::default());
+        workload.receive_until_killed(&mut cluster[0]).await;
+        cluster.restart(0).await;
+        verify(&cluster[0].http, 0, &workload.ledger).await;
+    }
 }
 
 async fn killed_again_and_again(store: &str, rounds: usize) {
@@ -110,6 +122,29 @@ impl Workload {
         let enough = if fills_log { 1 } else { ACKNOWLEDGED_PER_ROUND[round % ACKNOWLEDGED_PER_ROUND.len()] };
         let locks = async { while busy.toggle(&http, "busy").await.is_some() {} };
         tokio::join!(write_until_killed(node, round, enough, ledger, last_writes), locks);
+    }
+
+    /// A second node takes writes with `replicas:2`. Then both are killed, and only `node` may start again.
+    pub async fn receive_until_killed(&mut self, node: &mut Node) {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = Launch::new(dir.path(), "writer", "sled").joining(node.address()).start().await;
+        let (http, written) = (&writer.http.clone(), &RefCell::new(&mut self.ledger.written));
+        crate::harness::until("a write on both nodes", Duration::from_secs(60), async || {
+            let reply = http.put("notes/joined?durability=replicas:2", json!({ "n": 1 })).await;
+            if reply.status == 200 { Ok(()) } else { Err(String::from_utf8_lossy(&reply.body).into_owned()) }
+        })
+        .await;
+        let client = async |client: usize| {
+            for n in 0..20 {
+                let id = format!("received-c{client}-{n}");
+                http.put(&format!("tasks/{id}?durability=replicas:2"), json!({ "value": n })).await.ok();
+                written.borrow_mut().insert(id, n);
+            }
+        };
+        // The kill follows an answer at once, while the other clients still write.
+        let _others = select_all((0..CLIENTS).map(|n| Box::pin(client(n)))).await;
+        node.kill();
+        writer.kill();
     }
 
     /// Call this after each run, when the node has started again.
@@ -237,11 +272,11 @@ fn own_document(client: usize) -> String {
     format!("own-{client}")
 }
 
-/// Makes one of three kinds of writes. `None` if the node was killed. Then the outcome is unknown.
+/// Makes one of four kinds of writes. `None` if the node was killed. Then the outcome is unknown.
 async fn write(http: &Http, round: usize, client: usize, n: u64, reported: &mut ClientWrites) -> Option<()> {
     let value = (round as u64) << 32 | n;
     let json = [("content-type", "application/json")];
-    match n % 3 {
+    match n % 4 {
         0 => {
             let id = format!("r{round}-c{client}-{n}");
             let path = format!("/v1/docs/tasks/{id}");
@@ -256,6 +291,13 @@ async fn write(http: &Http, round: usize, client: usize, n: u64, reported: &mut 
             let sent = http.send("PUT", &path, &json, json!({ "value": value }).to_string());
             reported.acknowledged(sent.await.ok()?.ok());
             reported.overwritten.0 = value;
+        }
+        2 => {
+            let ids = ["a", "b"].map(|part| format!("r{round}-c{client}-{n}{part}"));
+            let put = |id| json!({ "op": "put", "collection": "tasks", "id": id, "fields": { "value": value } });
+            let sent = http.send("POST", "/v1/batch", &json, json!({ "writes": ids.each_ref().map(put) }).to_string());
+            reported.acknowledged(sent.await.ok()?.ok());
+            reported.written.extend(ids.map(|id| (id, value)));
         }
         _ => {
             reported.tried_to_count += 1;
