@@ -20,14 +20,15 @@ use super::refusal::Refusal;
 use super::{registration, views};
 use crate::http::body::{self, Accepted, JSON};
 use crate::http::caller::Caller;
-use crate::http::gate::{admit, method_of};
-use crate::http::host::check_site;
+use crate::http::connection::Activity;
+use crate::http::gate::{admit, identify, method_of};
 use crate::http::openapi::OBJECT;
 use crate::http::permission::{Permission, Subject};
 use crate::http::permits::RequestPermit;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::decoded;
 use crate::http::serve::Api;
+use crate::http::via::Channel;
 use crate::resources::instances::{changed, check_instance, check_reader, register_as, started, visible};
 
 const INDEX: &str = "x-consul-index";
@@ -70,9 +71,9 @@ struct Call<'a> {
     turn: RequestPermit,
 }
 
-pub(crate) async fn answer(api: Arc<Api>, request: Request) -> Response {
+pub(crate) async fn answer(api: Arc<Api>, channel: Channel, activity: Arc<Activity>, request: Request) -> Response {
     let (began, method) = (Instant::now(), method_of(request.method()));
-    let mut response = serve(&api, request).await.unwrap_or_else(|Refusal(status, text)| {
+    let mut response = serve(&api, channel, activity, request).await.unwrap_or_else(|Refusal(status, text)| {
         let mut response = Response::new(Body::from(redact(&text).into_owned()));
         *response.status_mut() = status;
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
@@ -89,17 +90,21 @@ pub(crate) async fn answer(api: Arc<Api>, request: Request) -> Response {
     response
 }
 
-async fn serve(api: &Api, mut request: Request) -> Result<Response, Refusal> {
+async fn serve(
+    api: &Api,
+    channel: Channel,
+    activity: Arc<Activity>,
+    mut request: Request,
+) -> Result<Response, Refusal> {
     translate_headers(request.headers_mut());
-    admit(api, &request)?;
-    check_site(request.headers(), request.uri().path())?;
-    let caller = Caller::of(api, &request)?;
+    admit(api, channel, &request)?;
+    let caller = identify(api, channel, &request)?;
     let (parts, body) = request.into_parts();
     let role = if parts.method == Method::GET { Role::Read } else { Role::Write };
     Permission::Needs(role, Subject::Handler).check(&caller, &[])?;
     let path = decoded(parts.uri.path(), false).ok_or_else(|| Refusal::bad("the path is not UTF-8"))?;
     let (route, query) = (Route::of(&parts.method, &path)?, Query::parse(parts.uri.query().unwrap_or_default())?);
-    let call = Call { api, turn: RequestPermit::new(parts.extensions.get().cloned(), &caller), caller, query };
+    let call = Call { api, turn: RequestPermit::new(activity, &caller), caller, query };
     if let Route::Read(read) = route {
         return call.read(read).await;
     }

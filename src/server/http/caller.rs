@@ -45,7 +45,7 @@ pub(crate) enum Caller {
 
 impl Caller {
     /// The limits of a token apply even on a trusted connection. So a program can try its token on a laptop.
-    pub fn of(api: &Api, request: &Request) -> Result<Self, Problem> {
+    pub fn of(api: &Api, via: Via, request: &Request) -> Result<Self, Problem> {
         let headers = request.headers();
         // A foreign page cannot add `Authorization`. But its requests use the browser's cookie and connection.
         if is_browser_without_site(headers) && !headers.contains_key(header::AUTHORIZATION) {
@@ -71,11 +71,11 @@ impl Caller {
             return Ok(Self::Token(Arc::new(token)));
         }
         let is_direct = || !headers.keys().any(|name| OF_PROXIES.contains(&name.as_str()));
-        let is_local = match request.extensions().get::<Via>() {
+        let is_local = match via {
             _ if api.options.insecure => return Ok(Self::Trusted),
-            Some(Via::Socket) => is_direct(),
-            Some(Via::Loopback) => !api.options.loopback_needs_token && is_direct(),
-            Some(Via::Network) | None => false,
+            Via::Socket => is_direct(),
+            Via::Loopback => !api.options.loopback_needs_token && is_direct(),
+            Via::Network => false,
         };
         if !is_local {
             return Ok(Self::Anonymous(NEEDS_TOKEN));

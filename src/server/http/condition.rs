@@ -9,7 +9,7 @@ use super::problem::{Kind, Problem};
 const TAGS_MAX: usize = 64;
 
 pub(crate) fn quoted(etag: &str) -> String {
-    format!("\"{etag}\"")
+    ["\"", etag, "\""].concat()
 }
 
 /// Reads `If-Match` or `If-None-Match`.

@@ -171,7 +171,8 @@ pub(crate) struct Activity {
 #[derive(Debug)]
 struct State {
     doing: ConnectionState,
-    since: Instant,
+    /// When [`State::since`] first saw `doing`. A request passes most states within one poll, and they need no time.
+    seen: Option<Instant>,
     /// The time at which the client stopped reading. It is `None` while the client keeps reading.
     stalled: Option<Instant>,
     /// True if the current request allows probes. HTTP/1.0 clients support neither interim answers nor chunks.
@@ -180,6 +181,13 @@ struct State {
     is_answered: bool,
     /// True if a WebSocket takes the connection over after the current answer.
     is_upgraded: bool,
+}
+
+impl State {
+    /// The start of the current state. The [`Guard`] asks for it after each poll of the connection.
+    fn since(&mut self) -> Instant {
+        *self.seen.get_or_insert_with(Instant::now)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -197,7 +205,7 @@ enum ConnectionState {
     /// The request holds a permit: it is running, or waits for something.
     Work,
     /// An answer is being sent.
-    Answer { until: Instant, holds_permit: bool },
+    Answer { time_max: Duration, holds_permit: bool },
     /// Events are being sent, for as long as the client wants.
     Events,
 }
@@ -210,10 +218,9 @@ impl ConnectionState {
 
 impl Activity {
     pub fn new(stream: &Arc<Stream>) -> Arc<Self> {
-        let (doing, since) = (ConnectionState::Idle, Instant::now());
         let state = Mutex::new(State {
-            doing,
-            since,
+            doing: ConnectionState::Idle,
+            seen: Some(Instant::now()),
             stalled: None,
             takes_probes: false,
             is_answered: true,
@@ -246,7 +253,7 @@ impl Activity {
         if state.doing == ConnectionState::Replaced {
             return false;
         }
-        (state.doing, state.since) = (doing, Instant::now());
+        (state.doing, state.seen) = (doing, None);
         true
     }
 
@@ -300,8 +307,8 @@ impl Activity {
     /// Returns the time at which the connection entered its current state. Returns `None` while its request or answer
     /// holds a permit. A connection with a permit must not be replaced by a new one.
     pub fn replaceable_since(&self) -> Option<Instant> {
-        let state = self.state.lock();
-        state.doing.is_replaceable().then_some(state.since)
+        let mut state = self.state.lock();
+        state.doing.is_replaceable().then(|| state.since())
     }
 
     fn on_read(&self) {
@@ -336,7 +343,7 @@ impl Exchange {
     pub fn answer(&self, len: Option<u64>, holds_permit: bool) {
         let time = |len: u64| ANSWER_TIME_MAX + Duration::from_secs(len / BYTES_PER_S_MIN);
         self.0.turn(match len {
-            Some(len) => ConnectionState::Answer { until: Instant::now() + time(len), holds_permit },
+            Some(len) => ConnectionState::Answer { time_max: time(len), holds_permit },
             None => ConnectionState::Events,
         });
     }
@@ -353,7 +360,7 @@ struct Guard {
     stream: Arc<Stream>,
     activity: Arc<Activity>,
     timer: Pin<Box<Sleep>>,
-    /// The last seen value of `State::since`. When this value changes, `next_look` and `next_probe` are reset.
+    /// The last value of [`State::since`]. When this value changes, `next_look` and `next_probe` are reset.
     since: Instant,
     next_look: Instant,
     next_probe: Instant,
@@ -386,20 +393,20 @@ impl Guard {
 
     /// The time of the next check.
     fn due(&mut self) -> Instant {
-        let state = self.activity.state.lock();
-        if state.since != self.since {
-            self.since = state.since;
-            (self.next_look, self.next_probe) = (state.since + LOOK_EVERY, state.since + PROBE_AFTER);
+        let mut state = self.activity.state.lock();
+        let since = state.since();
+        if since != self.since {
+            (self.since, self.next_look, self.next_probe) = (since, since + LOOK_EVERY, since + PROBE_AFTER);
         }
         let stalled = state.stalled.map(|since| since + STALL_TIME_MAX);
         let own = match state.doing {
-            ConnectionState::Idle => state.since + IDLE_TIME_MAX,
-            ConnectionState::Head => state.since + HEAD_TIME_MAX,
+            ConnectionState::Idle => since + IDLE_TIME_MAX,
+            ConnectionState::Head => since + HEAD_TIME_MAX,
             // The wait has its own timeout. Checking thousands of waiting requests would slow an overloaded front.
-            ConnectionState::Waiting => self.next_look.max(state.since + PROBE_AFTER),
+            ConnectionState::Waiting => self.next_look.max(since + PROBE_AFTER),
             ConnectionState::Request | ConnectionState::Replaced => self.next_look,
             ConnectionState::Work | ConnectionState::Events => self.next_look,
-            ConnectionState::Answer { until, .. } => until,
+            ConnectionState::Answer { time_max, .. } => since + time_max,
         };
         stalled.map_or(own, |stalled| stalled.min(own))
     }

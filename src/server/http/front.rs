@@ -38,7 +38,7 @@ use super::routes::Route;
 use super::serve::Api;
 use super::shortcut::Shortcut;
 use super::stream::Stream;
-use super::tls::OverTls;
+use super::via::Channel;
 use crate::resources::health;
 
 /// At the connection limit, the front closes 1/32 of all connections at once. Closing them one by one would be slow,
@@ -150,13 +150,8 @@ impl Connections {
         let (activity, dispatch) = (Activity::new(&stream), dispatch.clone());
         let (tls, stopping) = (dispatch.api.tls.clone(), dispatch.api.stopping.clone());
         let (of_requests, source) = (activity.clone(), stream.clone());
-        let service = service_fn(move |mut request: Request<Incoming>| {
-            request.extensions_mut().insert(source.via);
-            if source.is_encrypted() {
-                request.extensions_mut().insert(OverTls);
-            }
-            dispatch.clone().answer(request, of_requests.clone())
-        });
+        let service =
+            service_fn(move |request| dispatch.clone().answer(request, source.channel(), of_requests.clone()));
         let task = self.tasks.spawn(connection::serve(stream, activity.clone(), tls, service, stopping));
         self.open.insert(task.id(), (activity, task));
     }
@@ -189,19 +184,19 @@ impl Dispatch {
     async fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
+        channel: Channel,
         activity: Arc<Activity>,
     ) -> Result<Response<Outgoing>, Infallible> {
         let exchange = activity.begin(request.version());
         let (uri, route) = (request.uri().clone(), Route::of(request.uri().path()));
         let shortcut = self.shortcut(route, &request);
-        let mut request = request.map(Body::new);
-        request.extensions_mut().insert(activity);
+        let request = request.map(Body::new);
         if self.api.is_consul {
             let mut task = JoinSet::new();
-            task.spawn_on(crate::consul::answer(self.api.clone(), request), &self.workers);
+            task.spawn_on(crate::consul::answer(self.api.clone(), channel, activity, request), &self.workers);
             return Ok(Outgoing::of(answer_of(task, uri.path()).await, exchange));
         }
-        let mut answering = Box::pin(gate(self.api.clone(), route, request));
+        let mut answering = Box::pin(gate(self.api.clone(), route, channel, activity, request));
         if let Some(shortcut) = shortcut
             && let Some(answer) = poll_fn(|cx| shortcut.poll(answering.as_mut(), cx)).await
         {

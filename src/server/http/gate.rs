@@ -3,6 +3,7 @@
 //! answers with an error.
 
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -13,12 +14,15 @@ use folkmoot_contract::WARNING_HEADER;
 use futures::{FutureExt, TryFutureExt};
 
 use super::caller::{Caller, needs_token};
+use super::connection::Activity;
 use super::gzip;
 use super::host::check_site;
 use super::operation::{HandlerResult, clock_of, with_clock};
+use super::permits::RequestPermit;
 use super::problem::{Kind, Problem};
 use super::routes::Route;
 use super::serve::Api;
+use super::via::Channel;
 use crate::dashboard;
 use crate::dashboard::File;
 
@@ -28,7 +32,13 @@ const HEADERS_BYTES_MAX: usize = 32 << 10;
 const BUG: &str = "the request failed because of a bug in this node. A write may have been applied. Please report it \
                    with this node's log";
 
-pub(crate) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Response {
+pub(crate) async fn gate(
+    api: Arc<Api>,
+    route: Route,
+    channel: Channel,
+    activity: Arc<Activity>,
+    request: Request,
+) -> Response {
     let started = Instant::now();
     // A refusal carries the clock, too: a client keeps the clock of its last answer.
     let clock = clock_of(request.headers()).unwrap_or_default();
@@ -38,21 +48,20 @@ pub(crate) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
     let warning = api.node.lacks_data().filter(|_| route.label() != "/v1/cluster");
     let accepts_gzip = gzip::is_accepted(request.headers());
     let file = File::of(request.method(), uri.path());
-    let outcome = match (admit(&api, &request), file) {
+    let outcome = match (admit(&api, channel, &request), file) {
         (Err(problem), _) => Err(problem),
         // A browser with an expired cookie needs the login page, and other sites may link to the dashboard.
         (Ok(()), Some(file)) => Ok(file.answer(request.headers())),
-        (Ok(()), None) => match check_site(request.headers(), uri.path()).and_then(|()| Caller::of(&api, &request)) {
-            Ok(caller) => match (route.operation(request.method()), caller) {
-                (Some(operation), caller) => {
-                    let outcome = without_panic(operation.serve(api.clone(), caller, request)).await;
-                    // The handler may have read the state that a panic left behind.
-                    api.node.data().supervisor().check().map_err(|_| Problem::new(Kind::Internal, BUG)).and(outcome)
-                }
-                (None, Caller::Anonymous(reason)) => Err(needs_token(reason)),
-                (None, _) => Ok(route.refuse(request.method(), instance)),
-            },
-            Err(problem) => Err(problem),
+        (Ok(()), None) => match (identify(&api, channel, &request), route.operation(request.method())) {
+            (Err(problem), _) => Err(problem),
+            (Ok(caller), Some(operation)) => {
+                let turn = RequestPermit::new(activity, &caller);
+                let outcome = without_panic(pin!(operation.serve(&api, caller, turn, request))).await;
+                // The handler may have read the state that a panic left behind.
+                api.node.data().supervisor().check().map_err(|_| Problem::new(Kind::Internal, BUG)).and(outcome)
+            }
+            (Ok(Caller::Anonymous(reason)), None) => Err(needs_token(reason)),
+            (Ok(_), None) => Ok(route.refuse(request.method(), instance)),
         },
     };
     let route = if file.is_some() { dashboard::ROUTE } else { route.label() };
@@ -67,7 +76,13 @@ pub(crate) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
     if accepts_gzip { Box::pin(gzip::answer(response)).await } else { response }
 }
 
-pub(crate) fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
+/// Finds the caller of a request that [`admit`] has passed.
+pub(crate) fn identify(api: &Api, channel: Channel, request: &Request) -> Result<Caller, Problem> {
+    check_site(request.headers(), request.uri().path())?;
+    Caller::of(api, channel.via, request)
+}
+
+pub(crate) fn admit(api: &Api, channel: Channel, request: &Request) -> Result<(), Problem> {
     let url_bytes = request.uri().path().len() + request.uri().query().map_or(0, str::len);
     if url_bytes > URL_BYTES_MAX {
         let detail = format!("the URL is longer than {URL_BYTES_MAX} bytes: an id can have at most 512");
@@ -78,7 +93,7 @@ pub(crate) fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
         let detail = format!("the headers are larger than {HEADERS_BYTES_MAX} bytes: send fewer");
         return Err(Problem::new(Kind::HeadersTooLarge, detail));
     }
-    api.hosts.check(request)?;
+    api.hosts.check(channel, request)?;
     // The caller is not known yet, and the cause can quote data.
     let detail = "this node has stopped because of a bug, and its log says why: ask another node";
     api.node.data().supervisor().check().map_err(|_| Problem::new(Kind::NotReady, detail))

@@ -18,10 +18,10 @@ use std::net::IpAddr;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 
 use super::problem::{Kind, Problem};
-use super::tls::OverTls;
-use super::via::Via;
+use super::via::{Channel, Via};
 
 static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+static PURPOSE: HeaderName = HeaderName::from_static("sec-purpose");
 /// A user can open these routes in the address bar. They take no filter and no document name.
 const ADDRESS_BAR_PATHS: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/openapi.json"];
 
@@ -41,10 +41,9 @@ pub(crate) struct Hosts {
 }
 
 impl Hosts {
-    pub fn check<B>(&self, request: &Request<B>) -> Result<(), Problem> {
-        let (uri, headers, extensions) = (request.uri(), request.headers(), request.extensions());
-        let is_tls = extensions.get::<OverTls>().is_some();
-        if !is_tls && !self.insecure && !matches!(extensions.get(), Some(Via::Socket | Via::Loopback)) {
+    pub fn check<B>(&self, Channel { via, is_tls }: Channel, request: &Request<B>) -> Result<(), Problem> {
+        let (uri, headers) = (request.uri(), request.headers());
+        if !is_tls && !self.insecure && !matches!(via, Via::Socket | Via::Loopback) {
             return Err(tls_required(headers));
         }
         let host = single(headers, header::HOST)?;
@@ -63,7 +62,7 @@ impl Hosts {
         }
         // A foreign page can start a prefetch with `Sec-Fetch-Site: none`. Refuse the dashboard's files, too: a browser
         // then loads the page again when the user opens it.
-        if headers.contains_key("sec-purpose") {
+        if headers.contains_key(&PURPOSE) {
             let detail = "this node refuses prefetches, because any web page can start one. Reload the page";
             return Err(Problem::new(Kind::ForeignOrigin, detail));
         }
@@ -183,29 +182,29 @@ mod tests {
         Hosts { is_open, insecure: false, configured, own: Some("worker-1".to_owned()) }
     }
 
-    fn request(via: Via, is_tls: bool, host: &str, origin: Option<&str>) -> Request<()> {
-        let mut request = Request::get("/v1/peers").header(header::HOST, host).extension(via).body(()).unwrap();
+    const LOOPBACK: Channel = Channel { via: Via::Loopback, is_tls: false };
+
+    fn request(host: &str, origin: Option<&str>) -> Request<()> {
+        let mut request = Request::get("/v1/peers").header(header::HOST, host).body(()).unwrap();
         request.headers_mut().extend(origin.map(|origin| (header::ORIGIN, origin.parse().unwrap())));
-        if is_tls {
-            request.extensions_mut().insert(OverTls);
-        }
         request
     }
 
     fn ask(is_open: bool, host: &str, origin: Option<&str>) -> Option<Kind> {
-        hosts(is_open).check(&request(Via::Loopback, false, host, origin)).err().map(|problem| problem.kind())
+        hosts(is_open).check(LOOPBACK, &request(host, origin)).err().map(|problem| problem.kind())
     }
 
     fn ask_with_tls(host: &str, origin: Option<&str>) -> Option<Kind> {
-        hosts(true).check(&request(Via::Network, true, host, origin)).err().map(|problem| problem.kind())
+        let channel = Channel { via: Via::Network, is_tls: true };
+        hosts(true).check(channel, &request(host, origin)).err().map(|problem| problem.kind())
     }
 
     #[test]
     fn plain_http_from_the_network_needs_the_insecure_setting() {
-        let plain = request(Via::Network, false, "localhost", None);
-        assert_eq!(hosts(true).check(&plain).unwrap_err().kind(), Kind::TlsRequired);
-        assert!(Hosts { insecure: true, ..hosts(true) }.check(&plain).is_ok());
-        assert!(hosts(true).check(&request(Via::Socket, false, "localhost", None)).is_ok());
+        let (network, plain) = (Channel { via: Via::Network, is_tls: false }, request("localhost", None));
+        assert_eq!(hosts(true).check(network, &plain).unwrap_err().kind(), Kind::TlsRequired);
+        assert!(Hosts { insecure: true, ..hosts(true) }.check(network, &plain).is_ok());
+        assert!(hosts(true).check(Channel { via: Via::Socket, is_tls: false }, &plain).is_ok());
     }
 
     #[test]
@@ -266,18 +265,18 @@ mod tests {
 
     #[test]
     fn the_error_shows_that_a_proxy_has_dropped_the_port() {
-        let request = request(Via::Loopback, false, "db.example.com", Some("http://db.example.com:8080"));
-        let problem = format!("{:?}", hosts(false).check(&request).unwrap_err());
+        let request = request("db.example.com", Some("http://db.example.com:8080"));
+        let problem = format!("{:?}", hosts(false).check(LOOPBACK, &request).unwrap_err());
         assert!(problem.contains("`http://db.example.com:8080`") && problem.contains("`db.example.com`"), "{problem}");
     }
 
     #[test]
     fn a_foreign_url_in_absolute_form_is_refused_whatever_the_host_header_says() {
-        let mut request = request(Via::Loopback, false, "localhost:7070", None);
+        let mut request = request("localhost:7070", None);
         *request.uri_mut() = "http://evil.example/healthz".parse().unwrap();
-        assert_eq!(hosts(false).check(&request).unwrap_err().kind(), Kind::ForeignHost);
+        assert_eq!(hosts(false).check(LOOPBACK, &request).unwrap_err().kind(), Kind::ForeignHost);
         *request.uri_mut() = "/healthz".parse().unwrap();
         request.headers_mut().append(header::HOST, "evil.example".parse().unwrap());
-        assert_eq!(hosts(false).check(&request).unwrap_err().kind(), Kind::BadRequest);
+        assert_eq!(hosts(false).check(LOOPBACK, &request).unwrap_err().kind(), Kind::BadRequest);
     }
 }

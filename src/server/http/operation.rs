@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
 use folkmoot_contract::{Durability, Role, WAIT_MS_MAX};
 use folkmoot_core::document::Address;
+use folkmoot_node::runtime::deadline::within;
 use folkmoot_node::{Node, Receipt, SessionToken};
 use futures::future::BoxFuture;
 use hyper::upgrade::OnUpgrade;
@@ -24,7 +26,7 @@ use super::caller::Caller;
 use super::idempotency::{self, KeyUse};
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::{Permission, Subject};
-use super::permits::{RequestLimits, RequestPermit, Share, is_small_write, writes_documents};
+use super::permits::{RequestLimits, RequestPermit, SMALL_ANSWER_BYTES, Share, is_small_write, writes_documents};
 use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem, bad_clock};
 use super::query::{Parameter, Params, Takes, decoded};
 use super::serve::Api;
@@ -37,8 +39,8 @@ pub(crate) const CLOCK: HeaderName = HeaderName::from_static("folkmoot-clock");
 /// Says what the clock of an answer no longer covers.
 const CLOCK_DROPPED: HeaderName = HeaderName::from_static("folkmoot-clock-dropped");
 const CLOCK_BYTES_MAX: usize = 8 << 10;
-/// The receipt of a write fits into this size.
-const USUAL_ANSWER_BYTES: usize = 256;
+/// The receipt of a write and a small document fit into this size.
+const USUAL_ANSWER_BYTES: usize = 512;
 const WAIT_MS_DEFAULT: u64 = 2_000;
 /// The maximum time between the request head and the start of the answer. It covers the waits for the session's clock
 /// (30 s), for the body (20 s), and for a lock, a task or the disk (30 s). The remaining time is for the voters.
@@ -359,8 +361,7 @@ impl ParsedRequest {
         receipt: Receipt,
         body: impl FnOnce(folkmoot_contract::Receipt) -> T,
     ) -> Raw {
-        let clock = self.clock_with(&receipt.token);
-        answer(&clock, &body(wire::receipt(receipt, &clock)))
+        answer_with_clock(&self.clock_with(&receipt.token), |clock| body(wire::receipt(receipt, clock)))
     }
 
     pub fn received(&self) -> Result<&Received, Problem> {
@@ -451,9 +452,15 @@ impl Operation {
         implied.flatten().chain(&self.problems).chain(self.key_use.problems()).copied().collect()
     }
 
-    pub async fn serve(&'static self, api: Arc<Api>, caller: Caller, request: Request) -> Result<Response, Problem> {
-        let outcome = tokio::time::timeout(self.time_max, self.run(api.clone(), caller, request)).await;
-        let outcome = outcome.unwrap_or_else(|_| {
+    pub async fn serve(
+        &'static self,
+        api: &Arc<Api>,
+        caller: Caller,
+        turn: RequestPermit,
+        request: Request,
+    ) -> HandlerResult<Response> {
+        let outcome = within(self.time_max, pin!(self.run(api, caller, turn, request))).await;
+        let outcome = outcome.unwrap_or_else(|| {
             let detail = format!(
                 "no answer within {} s. A write may have been applied. If it had an idempotency key, repeat it with \
                  the same key. Otherwise read before you repeat it",
@@ -464,7 +471,13 @@ impl Operation {
         self.held(outcome?, &api.pools)
     }
 
-    async fn run(&'static self, api: Arc<Api>, caller: Caller, request: Request) -> Result<Response, Problem> {
+    async fn run(
+        &'static self,
+        api: &Arc<Api>,
+        caller: Caller,
+        turn: RequestPermit,
+        request: Request,
+    ) -> HandlerResult<Response> {
         let (parts, body) = request.into_parts();
         let path = captured(self.path, parts.uri.path())?;
         self.permission.check(&caller, &path)?;
@@ -473,8 +486,6 @@ impl Operation {
             None => Params::parse(None, &[])?,
             query => Params::parse(query, &self.all_parameters())?,
         };
-        let turn = RequestPermit::new(parts.extensions.get().cloned(), &caller);
-        let turn = turn.with_client(parts.extensions.get().cloned());
         if self.session && parts.headers.contains_key(CLOCK) && params.text(&CONSISTENCY) != Some("local") {
             let wait = Duration::from_millis(params.integer(&WAIT_MS).unwrap_or(WAIT_MS_DEFAULT));
             if let Err(behind) = api.node.wait_for(&clock, Duration::ZERO).await {
@@ -491,9 +502,10 @@ impl Operation {
             [] => None,
             accepts => Some(body::receive(&parts.headers, body, accepts, &api.pools.bodies).await?),
         };
-        check_replicas(&api.node, params.durability(&DURABILITY))?;
+        let durability = params.durability(&DURABILITY);
+        check_replicas(&api.node, durability)?;
         // Take the permit last. A request must not hold it while waiting for a clock or for a slow client.
-        match params.durability(&DURABILITY) {
+        match durability {
             _ if health::is_check(self.path) => {}
             Some(Durability::Replicas(2..)) => turn.enter(&api.pools.others).await?,
             _ if self.method == Method::GET => turn.enter(&api.pools.reads).await?,
@@ -504,9 +516,20 @@ impl Operation {
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;
         let (node, headers, upgrade) = (api.node.clone(), parts.headers, parts.extensions.get().cloned());
-        let (node_after, mut seen) = (node.clone(), clock.clone());
-        let asked =
-            ParsedRequest { operation: self, node, api, caller, params, headers, clock, body, turn, upgrade, path };
+        let mut seen = clock.clone();
+        let asked = ParsedRequest {
+            operation: self,
+            node,
+            api: api.clone(),
+            caller,
+            params,
+            headers,
+            clock,
+            body,
+            turn,
+            upgrade,
+            path,
+        };
         let outcome = match idempotency::is_repeatable(&asked.headers) {
             true => Box::pin(self.handle_with_key(asked)).await,
             false => (self.handler)(Arc::new(asked)).await,
@@ -516,8 +539,8 @@ impl Operation {
             if !(self.session && problem.shows_unseen_state()) {
                 return problem;
             }
-            seen.merge(&node_after.token());
-            node_after.compact(&mut seen);
+            seen.merge(&api.node.token());
+            api.node.compact(&mut seen);
             problem.seen(seen)
         })
     }
@@ -526,7 +549,7 @@ impl Operation {
     /// even if no memory is left.
     fn held(&self, mut response: Response, pools: &RequestLimits) -> Result<Response, Problem> {
         let len = response.body().size_hint().exact().and_then(|len| usize::try_from(len).ok()).unwrap_or(0);
-        if response.extensions().get::<Arc<Share>>().is_some() {
+        if len <= SMALL_ANSWER_BYTES || response.extensions().get::<Arc<Share>>().is_some() {
             return Ok(response);
         }
         let is_read = self.method == Method::GET || response.extensions().get::<OnlyRead>().is_some();
@@ -561,31 +584,37 @@ fn check_replicas(node: &Node, durability: Option<Durability>) -> Result<(), Pro
 
 /// A JSON answer that moves the session's clock to `clock`.
 pub(crate) fn answer(clock: &SessionToken, body: &impl Serialize) -> Raw {
-    let mut text = Vec::with_capacity(USUAL_ANSWER_BYTES);
-    if serde_json::to_writer(&mut text, body).is_err() {
-        text.clear();
-    }
-    json_answer(clock, text)
+    answer_with_clock(clock, |_| body)
 }
 
-fn json_answer(clock: &SessionToken, text: Vec<u8>) -> Raw {
+/// Like [`answer`], for a body that contains the clock. `body` gets its text.
+pub(crate) fn answer_with_clock<T: Serialize>(clock: &SessionToken, body: impl FnOnce(&str) -> T) -> Raw {
+    let (clock_text, mut text) = (clock.to_string(), Vec::with_capacity(USUAL_ANSWER_BYTES));
+    if serde_json::to_writer(&mut text, &body(&clock_text)).is_err() {
+        text.clear();
+    }
     let mut response = Response::new(Body::from(text));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Raw(with_clock(response, clock))
+    insert_clock(response.headers_mut(), clock, &clock_text);
+    Raw(response)
 }
 
 /// Adds the session's clock to an answer, unless the answer has one.
 pub(crate) fn with_clock(mut response: Response, clock: &SessionToken) -> Response {
     if !response.headers().contains_key(&CLOCK) {
-        // A token is printable ASCII by construction.
-        if let Ok(value) = HeaderValue::from_str(&clock.to_string()) {
-            response.headers_mut().insert(CLOCK, value);
-        }
-        if let Some(dropped) = clock.dropped() {
-            response.headers_mut().insert(CLOCK_DROPPED, HeaderValue::from_static(dropped.name()));
-        }
+        insert_clock(response.headers_mut(), clock, &clock.to_string());
     }
     response
+}
+
+fn insert_clock(headers: &mut HeaderMap, clock: &SessionToken, text: &str) {
+    // A token is printable ASCII by construction.
+    if let Ok(value) = HeaderValue::from_str(text) {
+        headers.insert(CLOCK, value);
+    }
+    if let Some(dropped) = clock.dropped() {
+        headers.insert(CLOCK_DROPPED, HeaderValue::from_static(dropped.name()));
+    }
 }
 
 /// Reads the clock of the session. Without the header, the session has seen nothing.

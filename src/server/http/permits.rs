@@ -6,12 +6,14 @@
 //! than connections, so a health check can always connect.
 
 use std::collections::{BTreeMap, HashMap};
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::body::HttpBody;
 use axum::http::Method;
 use folkmoot_node::monitoring::alerts::limits::{Limit, Usage};
+use folkmoot_node::runtime::deadline::within;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -230,8 +232,8 @@ impl PermitPool {
 
     /// Waits up to a second for a permit. Returns a `busy` problem if no permit becomes free.
     pub async fn enter(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        let entering = tokio::time::timeout(ENTER_TIME_MAX, Arc::clone(&self.free).acquire_owned());
-        entering.await.ok().and_then(Result::ok).ok_or_else(|| self.busy())
+        let entered = within(ENTER_TIME_MAX, pin!(Arc::clone(&self.free).acquire_owned())).await;
+        entered.and_then(Result::ok).ok_or_else(|| self.busy())
     }
 
     /// Like [`PermitPool::enter_as`], but does not wait. Use it while the request holds another permit.
@@ -250,31 +252,28 @@ impl PermitPool {
 /// connection to accept a new one, it chooses a connection without a permit.
 #[derive(Debug)]
 pub(crate) struct RequestPermit {
-    activity: Option<Arc<Activity>>,
-    client: Option<ClientConnection>,
+    /// The connection on which the client waits for its answer.
+    client: Arc<Activity>,
+    /// The request of an MCP tool must not change the state of the connection, which belongs to the MCP request.
+    is_of_tool: bool,
     /// The id of the request's token.
     token: Option<String>,
     permit: Mutex<Option<Permit>>,
 }
 
-/// The connection on which the client waits for its answer. The request of an MCP tool has no connection of its own, so
-/// it carries the connection of the MCP request as an extension.
-#[derive(Debug, Clone)]
-pub(crate) struct ClientConnection(Arc<Activity>);
-
 impl RequestPermit {
-    pub fn new(activity: Option<Arc<Activity>>, caller: &Caller) -> Self {
-        let client = activity.clone().map(ClientConnection);
-        Self { activity, client, token: caller.token().map(|token| token.id.clone()), permit: Mutex::default() }
+    pub fn new(client: Arc<Activity>, caller: &Caller) -> Self {
+        let token = caller.token().map(|token| token.id.clone());
+        Self { client, is_of_tool: false, token, permit: Mutex::default() }
     }
 
-    pub fn client(&self) -> Option<ClientConnection> {
-        self.client.clone()
+    /// For a request that an MCP tool makes on behalf of this one.
+    pub fn for_tool(&self) -> Self {
+        Self { client: self.client.clone(), is_of_tool: true, token: self.token.clone(), permit: Mutex::default() }
     }
 
-    pub fn with_client(mut self, client: Option<ClientConnection>) -> Self {
-        self.client = client.or(self.client.take());
-        self
+    fn activity(&self) -> Option<&Activity> {
+        (!self.is_of_tool).then_some(&self.client)
     }
 
     /// Releases the current permit, and waits for a permit from `pool`.
@@ -285,9 +284,9 @@ impl RequestPermit {
     /// Like [`RequestPermit::enter`], for a request that also needs a permit of the smaller pool `part`.
     pub async fn enter_part(&self, pool: &PermitPool, part: Option<&PermitPool>) -> Result<(), Problem> {
         self.leave();
-        self.activity.iter().for_each(|activity| activity.begin_wait());
+        self.activity().into_iter().for_each(Activity::begin_wait);
         let permit = pool.enter_part_as(part, self.token.as_deref()).await;
-        if self.activity.as_ref().is_some_and(|activity| !activity.end_wait(permit.is_ok())) {
+        if self.activity().is_some_and(|activity| !activity.end_wait(permit.is_ok())) {
             return Err(pool.busy());
         }
         *self.permit.lock() = Some(permit?);
@@ -296,21 +295,20 @@ impl RequestPermit {
 
     pub fn leave(&self) {
         if self.take().is_some()
-            && let Some(activity) = &self.activity
+            && let Some(activity) = self.activity()
         {
             activity.on_permit_released();
         }
     }
 
     pub async fn client_left(&self) -> bool {
-        let Some(ClientConnection(activity)) = &self.client else { return false };
-        activity.client_left().await
+        self.client.client_left().await
     }
 
     /// Runs `undo` if the client disconnected before it got the answer. Such a client never learns its fencing token.
     /// Without `undo`, the lock or task would stay taken for its whole lease.
     pub async fn undo_if_left(&self, undo: impl Future<Output = ()> + Send + 'static) {
-        let Some(ClientConnection(activity)) = self.client() else { return };
+        let activity = self.client.clone();
         // Spawn a Tokio task, because this request is cancelled when the connection closes.
         let undoing = tokio::spawn(async move {
             if activity.client_left().await {

@@ -154,6 +154,9 @@ fn undecodable(name: &str) -> Problem {
 
 /// Decodes percent-encoded text. Returns `None` if an escape is invalid or the bytes are not UTF-8.
 pub(crate) fn decoded(text: &str, plus_is_space: bool) -> Option<String> {
+    if !text.bytes().any(|byte| matches!(byte, b'%' | b'+')) {
+        return Some(text.to_owned());
+    }
     // The library keeps an invalid escape as it is.
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     if !text.split('%').skip(1).all(is_escape) {

@@ -6,31 +6,48 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+/// A busy host takes the processor from the front for some milliseconds, and a fast request then looks slow. So fast
+/// requests save up to this much time for a slow one.
+const SAVED_MAX: Duration = Duration::from_millis(10);
+
 pub(crate) struct Shortcut {
     slow: Duration,
     part: u32,
-    /// Until this time, the workers take the requests. The front holds this lock while it runs a request.
-    open_from: Mutex<Instant>,
+    /// The front holds this lock while it runs a request.
+    state: Mutex<State>,
+}
+
+struct State {
+    /// Until this time, the workers take the requests.
+    open_from: Instant,
+    saved: Duration,
 }
 
 impl Shortcut {
-    /// A request is slow if it occupies the front for at least `slow`. Slow requests get at most `1 / part` of the
+    /// Requests are slow if they occupy the front for `slow` on average. Slow requests get at most `1 / part` of the
     /// front's time.
     pub fn new(slow: Duration, part: u32) -> Self {
-        Self { slow, part, open_from: Mutex::new(Instant::now()) }
+        Self { slow, part, state: Mutex::new(State { open_from: Instant::now(), saved: Duration::ZERO }) }
     }
 
     /// Polls a request on the front. Returns `None` if a worker must continue it.
     pub fn poll<F: Future>(&self, request: Pin<&mut F>, cx: &mut Context<'_>) -> Poll<Option<F::Output>> {
         let start = Instant::now();
-        let Some(mut from) = self.open_from.try_lock().filter(|from| **from <= start) else {
+        let Some(mut state) = self.state.try_lock().filter(|state| state.open_from <= start) else {
             return Poll::Ready(None);
         };
         let (polled, took) = (request.poll(cx), start.elapsed());
-        if took >= self.slow {
-            *from = start + self.part * took;
-        }
+        state.note(start, took, self.slow, self.part);
         polled.map(Some)
+    }
+}
+
+impl State {
+    fn note(&mut self, start: Instant, took: Duration, slow: Duration, part: u32) {
+        self.saved = (self.saved + slow).saturating_sub(took).min(SAVED_MAX);
+        if self.saved.is_zero() {
+            self.open_from = start + part * took;
+        }
     }
 }
 
@@ -53,6 +70,21 @@ mod tests {
             assert!(runs_on_the_front(&shortcut, work));
             assert_eq!(runs_on_the_front(&shortcut, || ()), stays_open);
         }
+    }
+
+    #[test]
+    fn fast_requests_save_time_for_a_slow_one_but_only_up_to_a_limit() {
+        let start = Instant::now();
+        let mut state = State { open_from: start, saved: Duration::ZERO };
+        let mut stays_open = |took_us: u64| {
+            state.note(start, Duration::from_micros(took_us), Duration::from_micros(100), 20);
+            std::mem::replace(&mut state.open_from, start) == start
+        };
+        assert!((0..100).all(|_| stays_open(10)));
+        assert!(stays_open(5_000));
+        assert!(!stays_open(5_000));
+        assert!((0..10_000).all(|_| stays_open(10)));
+        assert!(!stays_open(2 * SAVED_MAX.as_micros() as u64));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use rustls::ServerConnection;
 use tokio::io::{Interest, ReadBuf, Ready};
 use tokio::net::{TcpStream, UnixStream};
 
-use super::via::Via;
+use super::via::{Channel, Via};
 
 /// The first byte of a TLS handshake. No HTTP method starts with it.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -22,7 +22,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 #[derive(Debug)]
 pub(crate) struct Stream {
     pub transport: Transport,
-    pub via: Via,
+    via: Via,
     /// It is set when the TLS handshake is complete.
     session: OnceLock<Mutex<Box<ServerConnection>>>,
 }
@@ -72,8 +72,8 @@ impl Stream {
         let _ = self.session.set(Mutex::new(session));
     }
 
-    pub fn is_encrypted(&self) -> bool {
-        self.session.get().is_some()
+    pub fn channel(&self) -> Channel {
+        Channel { via: self.via, is_tls: self.session.get().is_some() }
     }
 
     /// Reads at most `wanted` bytes into `buf`, and returns their number. Returns 0 at the end of the stream.

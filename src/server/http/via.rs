@@ -10,3 +10,10 @@ pub(crate) enum Via {
     /// TCP from any other address.
     Network,
 }
+
+/// The connection of a request, as the checks of access see it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Channel {
+    pub via: Via,
+    pub is_tls: bool,
+}

@@ -4,7 +4,7 @@ pub(crate) use folkmoot_contract::Indexed;
 use folkmoot_contract::{Document, DroppedMessages, InboxItem, InboxMessage, Splice, Verb};
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_fleet::messages::{Delivery, OutgoingMessage, Position};
-use folkmoot_node::{DocumentWrite, IfMatch, Missing, Receipt, SessionToken, Shown, WriteBody};
+use folkmoot_node::{DocumentWrite, IfMatch, Missing, Receipt, Shown, WriteBody};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -30,11 +30,11 @@ pub(crate) fn document(id: &str, shown: Shown) -> Document {
     }
 }
 
-pub(crate) fn receipt(receipt: Receipt, clock: &SessionToken) -> folkmoot_contract::Receipt {
+pub(crate) fn receipt(receipt: Receipt, clock: &str) -> folkmoot_contract::Receipt {
     let Receipt { dot, durability, version, replayed, .. } = receipt;
     folkmoot_contract::Receipt {
         dot: dot.map(|dot| dot.to_string()),
-        clock: clock.to_string(),
+        clock: clock.to_owned(),
         durability,
         version,
         replayed,

@@ -89,10 +89,6 @@ impl InProcess {
         clock.merge(&self.req.clock);
         let mut request = http::Request::builder().method(method).uri(path);
         request = request.header(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
-        // With this connection, the operation gives back a lock or a task if the client has left.
-        if let Some(client) = self.req.turn.client() {
-            request = request.extension(client);
-        }
         if !clock.is_empty() {
             request = request.header(CLOCK, clock.to_string());
         }
@@ -103,7 +99,7 @@ impl InProcess {
         if !matches!(operation.permission, Permission::Needs(Role::Read, _)) {
             self.has_written.store(true, Ordering::Relaxed);
         }
-        operation.serve(self.req.api.clone(), self.req.caller.clone(), request).await
+        operation.serve(&self.req.api, self.req.caller.clone(), self.req.turn.for_tool(), request).await
     }
 }
 

@@ -18,7 +18,7 @@ use super::find;
 use super::history::{self, AT, OF_THE_PAST};
 use crate::http::body::JSON;
 use crate::http::condition::quoted;
-use crate::http::operation::{ApiRequest, CONSISTENCY, HandlerResult, Operations, Raw, answer};
+use crate::http::operation::{ApiRequest, CONSISTENCY, HandlerResult, Operations, Raw, answer, answer_with_clock};
 use crate::http::permission::Subject;
 use crate::http::permits::Share;
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
@@ -136,7 +136,7 @@ async fn read(req: ApiRequest) -> HandlerResult {
     let conditions = (condition_of(header::IF_MATCH)?, condition_of(header::IF_NONE_MATCH)?);
     if req.params.text(&READ_CONSISTENCY) == Some("quorum") {
         req.wait_for_others().await?;
-        req.node.quorum().read(&address).await?;
+        Box::pin(req.node.quorum().read(&address)).await?;
     }
     let lacks_data = req.node.lacks_data().is_some();
     // Encoding a large document as JSON takes milliseconds, and this request may run on the front thread.
@@ -176,16 +176,15 @@ fn answer_read(
     // The tag does not change when a field expires or becomes stale. So never answer 304 if there is such a field.
     let tag_tells_all = shown.expired.is_empty() && shown.stale.is_empty();
     let unchanged = tag_tells_all && if_none_match.is_some_and(|condition| condition::matches(&condition, &shown.etag));
-    let mut response = answer(&clock, &()).0;
+    let Raw(mut response) = answer_with_clock(&clock, |clock| {
+        let (collection, clock) = (Some(address.collection().to_owned()), Some(clock.to_owned()));
+        (!unchanged).then(|| Document { collection, clock, ..wire::document(address.id(), shown) })
+    });
     if unchanged {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         *response.body_mut() = Body::empty();
-    } else {
-        let (collection, clock) = (Some(address.collection().to_owned()), Some(clock.to_string()));
-        let document = Document { collection, clock, ..wire::document(address.id(), shown) };
-        *response.body_mut() = wire::text(&document).into();
     }
-    let etag = HeaderValue::from_str(&etag);
+    let etag = HeaderValue::try_from(etag);
     let etag = etag.map_err(|_| Problem::new(Kind::Internal, "the document's tag is not ASCII: this is a bug"))?;
     response.headers_mut().insert(header::ETAG, etag);
     Ok(Raw(response))
@@ -226,7 +225,7 @@ async fn write(req: ApiRequest, body: WriteBody) -> HandlerResult<Receipt> {
         DocumentWrite { address: req.address()?, body, if_match, create_only, missing, diff: req.params.flag(&DIFF) };
     let token = req.params.integer(&TOKEN);
     if req.durability() == Durability::Quorum {
-        return decide(&req, &write, token).await;
+        return Box::pin(decide(&req, &write, token)).await;
     }
     if token.is_some() {
         return Err(Problem::new(Kind::BadParameter, "`token` is only valid with the durability `quorum`"));

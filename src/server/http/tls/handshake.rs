@@ -25,10 +25,6 @@ use crate::http::stream::Transport;
 /// The node computes one handshake at a time for every this many processors, and always at least one.
 const PROCESSORS_PER_HANDSHAKE: usize = 4;
 
-/// A request has this extension if its connection uses TLS.
-#[derive(Debug, Clone, Copy)]
-pub struct OverTls;
-
 #[derive(Debug)]
 pub struct Tls {
     source: Source,

@@ -14,4 +14,4 @@ mod issuer;
 mod tests;
 
 pub use files::{CertificateError, CertificateFiles};
-pub(crate) use handshake::{OverTls, Tls};
+pub(crate) use handshake::Tls;
