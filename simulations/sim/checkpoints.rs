@@ -58,6 +58,7 @@ impl Checkpoints {
         let accepted = held.filter_map(|(name, held)| Some((name.to_string(), held.accepted.clone()?)));
         let registers = process.replica.membership().has_quorum().then_some(Arc::new(accepted.collect::<Registers>()));
         let Ok(snapshot) = process.replica.checkpoint(self.mark.as_ref(), registers.clone(), now) else { return };
+        let snapshot = snapshot.finish();
         if snapshot.header.parent.is_none() {
             self.chain.clear();
         }

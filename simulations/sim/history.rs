@@ -118,7 +118,9 @@ impl Driver {
             exchange.handle(archive, *peer, message, &now);
         } else {
             exchange.tick(archive, &now);
-            upkeep.tick(archive, &now, || process.replica.base_snapshot()).expect("files in memory do not fail");
+            upkeep
+                .tick(archive, &now, || process.replica.base_snapshot().finish())
+                .expect("files in memory do not fail");
         }
         for output in exchange.take_outputs() {
             if let Output::Send { peer, message } = output {

@@ -69,6 +69,11 @@ impl Drafts {
         Self::new(Mode::Quick)
     }
 
+    /// Computes no edit.
+    pub fn none() -> Self {
+        Self { quick: Cell::new(QUICK_EDITS_MAX), ..Self::quick() }
+    }
+
     /// Prepares the second plan: it uses the recorded drafts, and computes a missing draft only if that is fast.
     pub fn recorded(self) -> Self {
         Self { mode: Mode::Quick, ..self }

@@ -48,6 +48,17 @@ pub struct DocumentView {
 impl DocumentView {
     /// Returns `None` if the document was deleted, or if this node has not seen its creation.
     pub fn of(document: &Document, schema: &Schema, replica_table: &ReplicaTable) -> Option<Self> {
+        Self::of_fields(document, schema, replica_table, &|_| true)
+    }
+
+    /// Like [`DocumentView::of`], but reads only the fields whose current names `is_wanted` accepts. The others look as
+    /// if the document lacked them.
+    pub fn of_fields(
+        document: &Document,
+        schema: &Schema,
+        replica_table: &ReplicaTable,
+        is_wanted: &dyn Fn(&str) -> bool,
+    ) -> Option<Self> {
         if !exists(document) {
             return None;
         }
@@ -55,7 +66,11 @@ impl DocumentView {
         let (mut view, mut fields, mut seen) = (Self::default(), Vec::with_capacity(FIELDS_EXPECTED), Vec::new());
         let mut cells = document.live_cells().peekable();
         while let Some(cell) = cells.next() {
-            let Some(name) = CellKey::decode(cell.key).map(|key| key.field) else { continue };
+            let name = CellKey::decode(cell.key).map(|key| key.field);
+            // The existence cell has no name.
+            let Some(name) = name.filter(|name| !name.is_empty() && is_wanted(schema.current_name(name))) else {
+                continue;
+            };
             let is_of_field = |next: &CellRef<'_>| next.key.starts_with(&cell.key[..=name.len()]);
             let value = match single_value(cell, name).filter(|_| !cells.peek().is_some_and(is_of_field)) {
                 Some(value) => Value::decode(value).ok().map(Value::into_json),
@@ -258,7 +273,8 @@ pub(super) fn for_each_field<'a>(
             continue;
         };
         let is_of_field = |next: &CellRef<'_>| next.key.starts_with(&cell.key[..=name.len()]);
-        let (of_field, mut seen) = (std::iter::from_fn(|| cells.next_if(is_of_field)), Vec::new());
+        // Most fields have one cell, and a `Seen` is large.
+        let (of_field, mut seen) = (std::iter::from_fn(|| cells.next_if(is_of_field)), Vec::with_capacity(1));
         reading::collect(std::iter::once(cell).chain(of_field), replica_table, &mut seen);
         each(name, seen);
     }

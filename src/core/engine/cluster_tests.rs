@@ -283,6 +283,21 @@ fn nodes_with_equal_states_send_only_heartbeats() {
     assert!(world.sent_bytes - before < bound, "{}", world.sent_bytes - before);
 }
 
+#[test]
+fn writes_that_are_made_together_see_each_other_and_share_a_commit() {
+    let mut world = TestCluster::new(1);
+    world.sync(0);
+    let (now, replica) = (world.now, &mut world.nodes[0].replica);
+    let address = Address::new("docs", "1").unwrap();
+    replica.write_together(now, |replica| {
+        let mut write = |write| replica.write(&[(address.clone(), write)], Awaited::Here, now).is_ok();
+        let put = Write::Put(serde_json::Map::new());
+        assert_eq!([write(Write::Delete), write(put), write(Write::Delete)], [false, true, true]);
+        assert!(replica.take_disk_write().is_none());
+    });
+    assert!(replica.take_disk_write().is_some());
+}
+
 fn plan_apart(replica: &Replica, writes: &[(Address, Write)]) -> Planned {
     replica.write_snapshot(writes.iter().map(|(address, _)| address)).plan(writes).unwrap()
 }

@@ -1,56 +1,165 @@
 //! An index that maps each dot to its document. The dots of each replica are sorted by seq.
 //!
-//! The index is append-only. Consecutive dots of one document form a *run*, which takes 12 bytes. A superseded dot
-//! stays until the next compaction, so look into the document to see whether the dot is still live. A catch-up walks
-//! the index from the peer's clock upwards, so its cost depends on the difference and not on the size of the state.
+//! Up to 16 consecutive dots of one document form a *run*, which takes 12 bytes. A run without a live dot stays until
+//! its block is compacted, so look into the document to see whether a dot is still live. A catch-up walks the index
+//! from the peer's clock upwards, so its cost depends on the difference and not on the size of the state.
+//!
+//! The runs are in blocks. No change touches more than two of them, and a [`Walk`] shares them with the index.
 
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::work::count_visits;
 use crate::clock::{Clock, Dot, Slot};
+
+/// The number of runs in a full block. The tests need several blocks.
+const BLOCK_RUNS: usize = if cfg!(test) { 8 } else { 512 };
+/// A replica keeps this many dead runs more than live ones.
+const SLACK: usize = 1_024;
 
 /// Consecutive seqs that belong to one document.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, packed(4))]
 struct Run {
-    /// The high 40 bits hold the first seq. The low 24 bits hold the number of further seqs.
+    /// The high 40 bits hold the first seq. The next 8 bits hold the number of further seqs. The low 16 bits say which
+    /// seqs are live.
     seqs: u64,
     document: u32,
 }
 
 impl Run {
-    const FURTHER_BITS: u32 = 24;
-    const FURTHER_MAX: u64 = (1 << Self::FURTHER_BITS) - 1;
+    const SEQS_MAX: u64 = 16;
 
-    fn new(first: u64, last: u64, document: u32) -> Self {
-        Self { seqs: first << Self::FURTHER_BITS | (last - first), document }
+    fn new(seq: u64, document: u32, is_live: bool) -> Self {
+        Self { seqs: seq << 24 | u64::from(is_live), document }
     }
 
     fn first(self) -> u64 {
-        self.seqs >> Self::FURTHER_BITS
+        self.seqs >> 24
     }
 
     fn last(self) -> u64 {
-        self.first() + (self.seqs & Self::FURTHER_MAX)
+        self.first() + (self.seqs >> Self::SEQS_MAX & 0xff)
+    }
+
+    fn is_dead(self) -> bool {
+        self.seqs as u16 == 0
+    }
+
+    fn bit_of(self, seq: u64) -> u64 {
+        1 << (seq - self.first())
+    }
+
+    /// The run with one more live seq. `None` if the seq needs a new run.
+    fn extended(self, seq: u64, document: u32) -> Option<Self> {
+        let fits = self.document == document && self.last() + 1 == seq && seq - self.first() < Self::SEQS_MAX;
+        fits.then(|| Self { seqs: (self.seqs + (1 << Self::SEQS_MAX)) | self.bit_of(seq), document })
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Block {
+    /// The last seq of the last run. With this copy, a search reads only one block.
+    last: u64,
+    /// Never empty.
+    runs: Arc<Vec<Run>>,
+}
+
+impl Block {
+    fn of(runs: Vec<Run>) -> Option<Self> {
+        Some(Self { last: runs.last()?.last(), runs: Arc::new(runs) })
     }
 }
 
 #[derive(Clone, Debug, Default)]
 struct Postings {
-    runs: Vec<Run>,
-    /// The number of seqs in all runs.
-    len: usize,
-    /// The number of this replica's entries in the state. A compaction keeps only these.
+    blocks: Vec<Block>,
+    runs: usize,
+    dead_runs: usize,
+    /// The number of this replica's entries in the state.
     live: usize,
+    /// The next block to compact.
+    next_block: usize,
 }
 
 impl Postings {
     fn push(&mut self, seq: u64, document: u32) {
-        match self.runs.last_mut() {
-            Some(run) if run.document == document && run.last() + 1 == seq && seq - run.first() <= Run::FURTHER_MAX => {
-                *run = Run::new(run.first(), seq, document);
+        if let Some(block) = self.blocks.last_mut() {
+            let runs = Arc::make_mut(&mut block.runs);
+            if let Some(last) = runs.last_mut()
+                && let Some(longer) = last.extended(seq, document)
+            {
+                self.dead_runs -= usize::from(last.is_dead());
+                (*last, block.last) = (longer, seq);
+                return;
             }
-            _ => self.runs.push(Run::new(seq, seq, document)),
+            if runs.len() < BLOCK_RUNS {
+                runs.push(Run::new(seq, document, true));
+                (self.runs, block.last) = (self.runs + 1, seq);
+                return;
+            }
         }
-        self.len += 1;
-        self.live += 1;
+        self.blocks.extend(Block::of(vec![Run::new(seq, document, true)]));
+        self.runs += 1;
+    }
+
+    /// The block and the position of the first run that ends at `seq` or later.
+    fn seek(&self, seq: u64) -> Option<(usize, usize)> {
+        let block = self.blocks.partition_point(|block| block.last < seq);
+        Some((block, self.blocks.get(block)?.runs.partition_point(|run| run.last() < seq)))
+    }
+
+    fn insert(&mut self, seq: u64, document: u32) {
+        let Some((block, at)) = self.seek(seq) else { return self.push(seq, document) };
+        let runs = Arc::make_mut(&mut self.blocks[block].runs);
+        let (run, new) = (runs[at], Run::new(seq, document, true));
+        if seq < run.first() {
+            runs.insert(at, new);
+            self.runs += 1;
+        } else if run.document == document {
+            runs[at].seqs = run.seqs | run.bit_of(seq);
+            self.dead_runs -= usize::from(run.is_dead());
+        } else {
+            let old = |seq| Run::new(seq, run.document, run.seqs & run.bit_of(seq) != 0);
+            let parts =
+                Vec::from_iter((run.first()..=run.last()).map(|part| if part == seq { new } else { old(part) }));
+            self.runs += parts.len() - 1;
+            self.dead_runs += parts.iter().filter(|part| part.is_dead()).count();
+            self.dead_runs -= usize::from(run.is_dead());
+            runs.splice(at..=at, parts);
+        }
+        if runs.len() > 2 * BLOCK_RUNS {
+            let halves = Vec::from_iter(runs.chunks(BLOCK_RUNS).filter_map(|runs| Block::of(runs.to_vec())));
+            self.blocks.splice(block..=block, halves);
+        }
+    }
+
+    fn forget(&mut self, seq: u64, document: u32) {
+        let Some((block, at)) = self.seek(seq) else { return };
+        let run = &mut Arc::make_mut(&mut self.blocks[block].runs)[at];
+        // A dot of a catch-up can die before it is in the index.
+        if run.first() <= seq && run.document == document && !run.is_dead() {
+            run.seqs &= !run.bit_of(seq);
+            self.dead_runs += usize::from(run.is_dead());
+        }
+    }
+
+    /// Drops the dead runs of the next block. If the rest fits, the block before it takes the rest.
+    fn compact_next_block(&mut self) {
+        let at = if self.next_block < self.blocks.len() { self.next_block } else { 0 };
+        let old = &self.blocks[at].runs;
+        count_visits(old.len());
+        let mut kept = Vec::from_iter(old.iter().copied().filter(|run| !run.is_dead()));
+        let dropped = old.len() - kept.len();
+        (self.runs, self.dead_runs) = (self.runs - dropped, self.dead_runs - dropped);
+        let before = at.checked_sub(1).filter(|before| self.blocks[*before].runs.len() + kept.len() <= BLOCK_RUNS);
+        if let Some(before) = before {
+            kept.splice(..0, self.blocks[before].runs.iter().copied());
+        }
+        kept.shrink_to_fit();
+        let first = before.unwrap_or(at);
+        self.next_block = first + usize::from(!kept.is_empty());
+        self.blocks.splice(first..=at, Block::of(kept));
     }
 }
 
@@ -63,33 +172,26 @@ impl DotIndex {
     /// Adds a new dot. Add the dots of a replica in order.
     pub fn push(&mut self, dot: Dot, document: u32) {
         let postings = self.slot_mut(dot.slot());
-        let last = postings.runs.last().map(|run| run.last());
+        let last = postings.blocks.last().map(|block| block.last);
         debug_assert!(last < Some(dot.seq()), "dots come in order: {dot:?} after {last:?}");
         postings.push(dot.seq(), document);
+        postings.live += 1;
+        if 2 * postings.dead_runs > postings.runs + SLACK {
+            postings.compact_next_block();
+        }
     }
 
     /// Adds an older dot, which a repair restored.
     pub fn insert(&mut self, dot: Dot, document: u32) {
-        let (postings, seq) = (self.slot_mut(dot.slot()), dot.seq());
+        let postings = self.slot_mut(dot.slot());
+        postings.insert(dot.seq(), document);
         postings.live += 1;
-        let (at, new) = (postings.runs.partition_point(|run| run.last() < seq), Run::new(seq, seq, document));
-        match postings.runs.get(at).copied().filter(|run| run.first() <= seq) {
-            Some(run) if run.document == document => {}
-            Some(run) => {
-                let before = (run.first() < seq).then(|| Run::new(run.first(), seq - 1, run.document));
-                let after = (seq < run.last()).then(|| Run::new(seq + 1, run.last(), run.document));
-                postings.runs.splice(at..=at, [before, Some(new), after].into_iter().flatten());
-            }
-            None => {
-                postings.runs.insert(at, new);
-                postings.len += 1;
-            }
-        }
     }
 
-    /// Notes that a dot was superseded or dropped.
-    pub fn forget(&mut self, dot: Dot) {
+    /// Notes that a dot of this document was superseded or dropped.
+    pub fn forget(&mut self, dot: Dot, document: u32) {
         let postings = self.slot_mut(dot.slot());
+        postings.forget(dot.seq(), document);
         postings.live = postings.live.saturating_sub(1);
     }
 
@@ -100,41 +202,24 @@ impl DotIndex {
 
     /// The documents that may hold a dot in the range `(low, high]`. The list is sorted and has no duplicates.
     pub fn documents_between(&self, low: &Clock, high: &Clock) -> Vec<u32> {
-        let mut documents = Vec::new();
+        distinct(self.walk(low, high).collect())
+    }
+
+    /// Like [`DotIndex::documents_between`], but in no order and with duplicates. The walk does not see later changes.
+    pub fn walk(&self, low: &Clock, high: &Clock) -> Walk {
+        let mut parts = Vec::new();
         for (slot, high) in high.above(low) {
-            if let Some(postings) = self.postings.get(slot.index()) {
-                let low = low.get(slot);
-                let above = &postings.runs[postings.runs.partition_point(|run| run.last() <= low)..];
-                documents
-                    .extend(above[..above.partition_point(|run| run.first() <= high)].iter().map(|run| run.document));
+            let Some(postings) = self.postings.get(slot.index()) else { continue };
+            let Some((first, mut start)) = postings.seek(low.get(slot) + 1) else { continue };
+            for Block { last, runs } in &postings.blocks[first..] {
+                let end = if *last <= high { runs.len() } else { runs.partition_point(|run| run.first() <= high) };
+                parts.push((runs.clone(), std::mem::take(&mut start)..end));
+                if *last >= high {
+                    break;
+                }
             }
         }
-        distinct(documents)
-    }
-
-    /// The replica's highest seq in the index, or 0.
-    pub fn last(&self, slot: Slot) -> u64 {
-        self.postings.get(slot.index()).and_then(|postings| postings.runs.last()).map_or(0, |run| run.last())
-    }
-
-    /// Returns true if more than half of the replica's postings are dead.
-    pub fn wants_compaction(&self, slot: Slot) -> bool {
-        const SLACK: usize = 1024;
-        self.postings.get(slot.index()).is_some_and(|postings| postings.len > 2 * postings.live + SLACK)
-    }
-
-    /// The documents in the postings of `slot`, each once.
-    pub fn documents_of(&self, slot: Slot) -> Vec<u32> {
-        let runs = self.postings.get(slot.index()).map_or(&[][..], |postings| &postings.runs);
-        distinct(runs.iter().map(|run| run.document).collect())
-    }
-
-    /// Replaces the postings of `slot` with `live`, the list of its live dots.
-    pub fn compact(&mut self, slot: Slot, mut live: Vec<(u64, u32)>) {
-        live.sort_unstable();
-        let postings = self.slot_mut(slot);
-        *postings = Postings::default();
-        live.into_iter().for_each(|(seq, document)| postings.push(seq, document));
+        Walk(parts)
     }
 
     fn slot_mut(&mut self, slot: Slot) -> &mut Postings {
@@ -142,6 +227,25 @@ impl DotIndex {
             self.postings.resize_with(slot.index() + 1, Postings::default);
         }
         &mut self.postings[slot.index()]
+    }
+}
+
+/// Returns the document of each run in some blocks.
+#[derive(Debug)]
+pub struct Walk(Vec<(Arc<Vec<Run>>, Range<usize>)>);
+
+impl Iterator for Walk {
+    type Item = u32;
+
+    fn next(&mut self) -> Option<u32> {
+        loop {
+            let (runs, positions) = self.0.last_mut()?;
+            if let Some(at) = positions.next_back() {
+                count_visits(1);
+                return Some(runs[at].document);
+            }
+            self.0.pop();
+        }
     }
 }
 
@@ -172,6 +276,41 @@ mod tests {
         assert!(index.documents_between(&clock(4), &clock(Dot::SEQ_MAX)).is_empty());
     }
 
+    fn runs_of(index: &DotIndex) -> Vec<Run> {
+        index.postings.iter().flat_map(|postings| &postings.blocks).flat_map(|block| block.runs.to_vec()).collect()
+    }
+
+    #[test]
+    fn compaction_keeps_each_live_dot_and_bounds_the_dead_ones() {
+        let (mut index, mut live) = (DotIndex::default(), Vec::new());
+        let (dot, clock) = (|seq| Dot::new(Slot(0), seq), |seq| [(Slot(0), seq)].into_iter().collect::<Clock>());
+        for seq in 1..30_000_u64 {
+            let random = xxhash_rust::xxh3::xxh3_64(&seq.to_le_bytes()) as usize;
+            // Some documents get more consecutive dots than a run holds.
+            let document = if seq % 1_000 < 40 { 0 } else { (seq / 3) as u32 };
+            index.push(dot(seq), document);
+            live.push((seq, document));
+            if live.len() > 300 {
+                let (seq, document) = live.swap_remove(random % live.len());
+                index.forget(dot(seq), document);
+            }
+            if seq % 100 == 0 {
+                // A repair restores a dot that may be dead or dropped, or moves a live dot to another document.
+                let old = seq - (random % 5_000) as u64 % seq;
+                live.extract_if(.., |(seq, _)| *seq == old).for_each(|(_, document)| index.forget(dot(old), document));
+                index.insert(dot(old), (random % 2) as u32 * (old / 3) as u32);
+                live.push((old, (random % 2) as u32 * (old / 3) as u32));
+            }
+        }
+        for (seq, document) in &live {
+            assert_eq!(index.documents_between(&clock(seq - 1), &clock(*seq)), [*document], "seq {seq}");
+        }
+        let (runs, postings) = (runs_of(&index), &index.postings[0]);
+        let dead = runs.iter().filter(|run| run.is_dead()).count();
+        assert_eq!((postings.runs, postings.dead_runs, postings.live), (runs.len(), dead, live.len()));
+        assert!(runs.len() < 3 * live.len() + SLACK, "{} runs", runs.len());
+    }
+
     proptest! {
         #[test]
         fn runs_answer_like_a_map_from_seqs_to_documents(
@@ -188,8 +327,9 @@ mod tests {
                 index.insert(Dot::new(Slot(0), seq), document);
                 model.insert(seq, document);
             }
-            prop_assert_eq!(index.slot_mut(Slot(0)).len, model.len());
-            prop_assert_eq!(index.last(Slot(0)), model.keys().next_back().copied().unwrap_or(0));
+            let runs = runs_of(&index);
+            let seqs = runs.iter().flat_map(|run| (run.first()..=run.last()).map(move |seq| (seq, run.document)));
+            prop_assert_eq!(Vec::from_iter(seqs), Vec::from_iter(model.clone()));
             let clock = |seq| [(Slot(0), seq)].into_iter().collect::<Clock>();
             for (low, high) in (0..24).flat_map(|low| [0, low, low + 1, low + 3].map(|high| (low, high))) {
                 let within = model.iter().filter(|(seq, _)| low < **seq && **seq <= high);

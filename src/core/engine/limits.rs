@@ -75,8 +75,8 @@ pub struct Limits {
     pub session_stall_ms: u64,
     /// The time limit for resuming a session after its link broke, in ms.
     pub session_resume_ms: u64,
-    /// The maximum number of removal records to keep for members that are away. Each takes about 60 bytes, so the
-    /// default needs 60 MB. Above this limit, the collection floor rises, and such members compare their whole state
+    /// The maximum number of removal records to keep for members that are away. Each takes about 90 bytes, so the
+    /// default needs 90 MB. Above this limit, the collection floor rises, and such members compare their whole state
     /// when they return.
     pub removal_records: usize,
     /// Up to this number of members, each member has a link to every other. With more members, batches travel along
@@ -108,6 +108,9 @@ pub struct Limits {
     pub indexed_at_once: usize,
     /// Changed documents are indexed when there are this many, or when a search needs the indexes.
     pub indexed_together: usize,
+    /// The maximum number of small documents that one step lists or hashes for catch-ups. A clean-up changes a
+    /// sixteenth of this number. With a lower value, a large catch-up begins later, and can reach `session_stall_ms`.
+    pub visited_at_once: usize,
     /// The maximum number of incidents to keep.
     pub incidents: usize,
     /// The target number of voters. It must be odd. A cluster with too few members uses the highest possible odd
@@ -164,6 +167,7 @@ impl Default for Limits {
             checked_at_once: 256,
             indexed_at_once: 2_048,
             indexed_together: 64,
+            visited_at_once: 4_096,
             incidents: 64,
             voters: 5,
             registers: 1_024,

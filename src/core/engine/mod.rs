@@ -21,6 +21,7 @@
 //! | [`disk`] | the log, the rows of the store, and removal of old data |
 //! | [`checkpoint`] | files with the whole state |
 //! | [`keys`], [`incident`], [`arrivals`] | signatures, incidents, ages of ops |
+//! | `work` | keeps each step short, however large the state is |
 //! | [`limits`], [`timing`], [`hooks`] | bounds, durations, planted bugs |
 //!
 //! Nothing here reads a clock, a socket or a disk, and nothing iterates over an unordered map.
@@ -61,6 +62,7 @@ pub mod state;
 pub(crate) mod sync;
 pub mod timing;
 pub(crate) mod wire;
+mod work;
 pub mod write;
 
 #[cfg(test)]
@@ -82,4 +84,5 @@ pub use outbox::Tally;
 pub use replica::{Replica, own};
 pub use sync::pace::Progress;
 pub use sync::{chunk, iblt};
+pub use work::Deferred;
 pub use write::Awaited;

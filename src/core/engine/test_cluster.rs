@@ -93,7 +93,8 @@ impl TestCluster {
     fn empty() -> Self {
         Self {
             now: Now { wall_ms: 1_700_000_000_000, mono_us: 1_000_000 },
-            limits: Limits { flush_ms: 0, ..Limits::default() },
+            // Ticks come only when a test moves the clock, so no work may wait for one.
+            limits: Limits { flush_ms: 0, visited_at_once: usize::MAX, ..Limits::default() },
             nodes: Vec::new(),
             cut: BTreeSet::new(),
             links: BTreeMap::new(),

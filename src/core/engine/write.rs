@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use rustc_hash::FxHashMap;
+
 use super::conflicts::Documents;
 use super::context::Context;
 use super::inheritance::Inheritance;
@@ -82,8 +84,8 @@ pub struct Written {
 /// Copies of the documents that a write changes. They are used to plan a large write without the replica's lock.
 #[derive(Debug)]
 pub struct WriteSnapshot {
-    documents: BTreeMap<Address, Document>,
-    schemas: BTreeMap<Address, Arc<Schema>>,
+    /// One entry for each write, in their order.
+    targets: Vec<(Address, Option<Document>, Arc<Schema>)>,
     replica_table: ReplicaTable,
     me: Slot,
     stable: Clock,
@@ -105,13 +107,14 @@ pub struct Planned {
 }
 
 impl WriteSnapshot {
-    /// Plans all writes. Pass the result to [`Replica::write_planned`](super::Replica::write_planned).
+    /// Plans all writes. They must have the addresses of the snapshot, in the same order. Pass the result to
+    /// [`Replica::write_planned`](super::Replica::write_planned).
     pub fn plan(self, writes: &[(Address, Write)]) -> Result<Planned, WriteError> {
+        let addresses = self.targets.iter().map(|(address, ..)| address);
+        assert!(addresses.eq(writes.iter().map(|(address, _)| address)), "the snapshot is for other writes");
         let drafts = Drafts::recording();
-        let none = Schema::default();
         let basis = Basis {
-            document: &|address| self.documents.get(address),
-            schema: &|address| self.schemas.get(address).map_or(&none, |schema| schema),
+            target: &|n| (self.targets[n].1.as_ref(), &*self.targets[n].2),
             replica_table: &self.replica_table,
             me: self.me,
             stable: &self.stable,
@@ -128,9 +131,9 @@ impl WriteSnapshot {
 impl Planned {
     /// True if the ops can be applied as planned, because the documents, schemas and policies have not changed.
     pub fn is_current(&self, current: Documents<'_>) -> bool {
-        let WriteSnapshot { documents, schemas, rule_changes, .. } = &self.snapshot;
+        let WriteSnapshot { targets, rule_changes, .. } = &self.snapshot;
         *rule_changes == current.schemas.rule_changes()
-            && schemas.keys().all(|address| match (documents.get(address), current.state.document(address.as_str())) {
+            && targets.iter().all(|(address, then, _)| match (then, current.state.document(address.as_str())) {
                 (Some(then), Some(now)) => then.is_same(now),
                 (then, now) => then.is_none() && now.is_none(),
             })
@@ -155,8 +158,8 @@ impl Planned {
 
 /// The documents, schemas and replica state that a plan uses.
 struct Basis<'a> {
-    document: &'a dyn Fn(&Address) -> Option<&'a Document>,
-    schema: &'a dyn Fn(&Address) -> &'a Schema,
+    /// The stored document and the schema of the write with this index.
+    target: &'a dyn Fn(usize) -> (Option<&'a Document>, &'a Schema),
     replica_table: &'a ReplicaTable,
     me: Slot,
     stable: &'a Clock,
@@ -173,9 +176,7 @@ impl Basis<'_> {
     fn plan_all(&self, writes: &[(Address, Write)], drafts: &Drafts) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
         let ops = self.plan_each(writes, drafts, false)?;
         match check_size(ops.iter().map(|(n, op)| (&writes[*n].0, op))) {
-            Err(_) if writes.iter().any(|(address, _)| (self.document)(address).is_some()) => {
-                self.plan_each(writes, drafts, true)
-            }
+            Err(_) if (0..writes.len()).any(|n| (self.target)(n).0.is_some()) => self.plan_each(writes, drafts, true),
             _ => Ok(ops),
         }
     }
@@ -191,13 +192,13 @@ impl Basis<'_> {
         let mut ops = Vec::new();
         let mut ahead: BTreeMap<&str, Document> = BTreeMap::new();
         // The first write follows no other. So a single write needs no entry here.
-        let mut last = BTreeMap::new();
+        let mut last = FxHashMap::default();
         last.extend(writes.iter().enumerate().skip(1).map(|(n, (address, _))| (address, n)));
         for (n, (address, write)) in writes.iter().enumerate() {
-            let schema = (self.schema)(address);
+            let (stored, schema) = (self.target)(n);
             let versioning = Versioning { tips: self.tips, next_seq: self.next_seq, document: address.as_str() };
             let planner = Planner { schema, replica_table, me, versioning, drafts, is_gate_open, saves_room };
-            let document = ahead.get(address.as_str()).or_else(|| (self.document)(address));
+            let document = ahead.get(address.as_str()).or(stored);
             plan(document, planner, write, &mut ops)
                 .map_err(|cause| WriteError::Plan { address: address.clone(), cause })?;
             if let (Some(first), Some(document)) = (ops.first_mut(), document)
@@ -208,8 +209,7 @@ impl Basis<'_> {
             if last.get(address).is_some_and(|last| *last > n) {
                 let next = self.next_seq + all.len() as u64;
                 // Copy the document only once. The copy of a large set has many pages.
-                let document =
-                    ahead.remove(address.as_str()).or_else(|| (self.document)(address).cloned()).unwrap_or_default();
+                let document = ahead.remove(address.as_str()).or_else(|| stored.cloned()).unwrap_or_default();
                 ahead.insert(address.as_str(), document_after(document, &ops, self.me, next));
             }
             all.extend(ops.drain(..).map(|op| (n, op)));
@@ -249,17 +249,17 @@ impl LocalWrites {
 
     pub fn snapshot<'a>(
         &self,
-        addresses: impl Iterator<Item = &'a Address> + Clone,
+        addresses: impl Iterator<Item = &'a Address>,
         me: Slot,
         documents: Documents<'_>,
         membership: &Membership,
     ) -> WriteSnapshot {
         let Documents { config, state, schemas, .. } = documents;
-        let document = |address: &Address| Some((address.clone(), state.document(address.as_str())?.clone()));
-        let schema = |address: &Address| (address.clone(), schemas.of(address.collection()).0.clone());
+        let target = |address: &Address| {
+            (address.clone(), state.document(address.as_str()).cloned(), schemas.of(address.collection()).0.clone())
+        };
         WriteSnapshot {
-            documents: addresses.clone().filter_map(document).collect(),
-            schemas: addresses.map(schema).collect(),
+            targets: addresses.map(target).collect(),
             replica_table: state.replica_table.clone(),
             me,
             stable: membership.overview().stable.clone(),
@@ -279,8 +279,7 @@ impl LocalWrites {
         cx: &Context<'_>,
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
         let basis = Basis {
-            document: &|address| cx.state.document(address.as_str()),
-            schema: &|address| cx.schemas.of(address.collection()).0,
+            target: &|n| (cx.state.document(writes[n].0.as_str()), &**cx.schemas.of(writes[n].0.collection()).0),
             replica_table: &cx.state.replica_table,
             me: cx.own.slot,
             stable: &cx.membership.overview().stable,

@@ -20,13 +20,43 @@ const SHORTCUTS: usize = 8_192;
 #[derive(Debug, Default)]
 pub struct Index {
     by_key: BTreeMap<Key, u32>,
-    buckets: Vec<Bucket>,
+    buckets: Buckets,
     /// The bucket that was last used for each hash of a key. It is only a guess, but much faster than `by_key`. A full
     /// hash table would stop the node each time it grows.
     shortcuts: Vec<u32>,
     /// The numbers of the empty buckets.
     free: Vec<u32>,
     places: Vec<Option<Box<[Place; BLOCK]>>>,
+}
+
+/// The buckets by their numbers. One list for all would stop the node each time it doubles.
+#[derive(Debug, Default)]
+struct Buckets(Vec<Vec<Bucket>>);
+
+impl Buckets {
+    const SEGMENT: usize = 1_024;
+
+    fn get(&self, number: u32) -> Option<&Bucket> {
+        self.0.get(number as usize / Self::SEGMENT)?.get(number as usize % Self::SEGMENT)
+    }
+
+    fn documents(&self, number: u32) -> &[u32] {
+        self.get(number).map_or(&[], |bucket| &bucket.documents)
+    }
+
+    fn at(&mut self, number: u32) -> &mut Bucket {
+        &mut self.0[number as usize / Self::SEGMENT][number as usize % Self::SEGMENT]
+    }
+
+    /// Adds an empty bucket, and returns its number.
+    fn grow(&mut self) -> u32 {
+        if self.0.last().is_none_or(|segment| segment.len() == Self::SEGMENT) {
+            self.0.push(Vec::new());
+        }
+        let last = self.0.len() - 1;
+        self.0[last].push(Bucket::default());
+        (last * Self::SEGMENT + self.0[last].len() - 1) as u32
+    }
 }
 
 #[derive(Debug, Default)]
@@ -52,7 +82,7 @@ impl Index {
         self.remove(document);
         let Some(key) = key else { return };
         let bucket = self.bucket_for(key);
-        let documents = &mut self.buckets[bucket as usize].documents;
+        let documents = &mut self.buckets.at(bucket).documents;
         let position = documents.len() as u32;
         documents.push(document);
         *self.place_mut(document) = Place { bucket, position };
@@ -61,7 +91,7 @@ impl Index {
     /// Loads the memory that [`Index::set`] needs for these changes into the CPU's cache. In these loops, the CPU waits
     /// for many cache misses at once. Without the loops, it would wait for one miss after another.
     pub fn prefetch<'a>(&self, changes: impl Iterator<Item = &'a (u32, Option<Key>)> + Clone) {
-        let bucket = |number: u32| self.buckets.get(number as usize).map_or(&[][..], |bucket| &bucket.documents);
+        let bucket = |number: u32| self.buckets.documents(number);
         for (document, _) in changes.clone() {
             black_box(self.place(*document));
         }
@@ -77,7 +107,7 @@ impl Index {
 
     /// The key under which the document with this number is indexed.
     pub fn key_of(&self, document: u32) -> Option<&Key> {
-        self.buckets.get(self.place(document)?.bucket as usize).map(|bucket| &bucket.key)
+        self.buckets.get(self.place(document)?.bucket).map(|bucket| &bucket.key)
     }
 
     /// Returns true if [`Index::lookup`] would return the document.
@@ -90,7 +120,7 @@ impl Index {
         let in_ranges = ranges.iter().flat_map(|range| self.by_key.range::<Key, _>(&range.start..&range.end));
         let buckets = in_ranges.map(|(_, bucket)| bucket).chain(self.by_key.get(&Key::unread()));
         let mut found = Vec::new();
-        for documents in buckets.map(|bucket| &self.buckets[*bucket as usize].documents) {
+        for documents in buckets.map(|bucket| self.buckets.documents(*bucket)) {
             if found.len() + documents.len() > most {
                 return None;
             }
@@ -118,18 +148,21 @@ impl Index {
 
     /// Each key with its documents, sorted by key.
     pub fn groups(&self) -> impl DoubleEndedIterator<Item = (&Key, &[u32])> + ExactSizeIterator {
-        self.by_key.iter().map(|(key, bucket)| (key, &self.buckets[*bucket as usize].documents[..]))
+        self.by_key.iter().map(|(key, bucket)| (key, self.buckets.documents(*bucket)))
     }
 
     /// Frees the memory a little at a time: each item frees one key or one block.
     pub fn dismantle(self) -> impl Iterator<Item = ()> + Send + Sync {
         let keys = self.by_key.into_keys().map(drop);
-        keys.chain(self.buckets.into_iter().map(drop)).chain(self.places.into_iter().map(drop))
+        keys.chain(self.buckets.0.into_iter().flatten().map(drop)).chain(self.places.into_iter().map(drop))
     }
 
     fn remove(&mut self, document: u32) {
         let place = std::mem::replace(self.place_mut(document), NOWHERE);
-        let Some(bucket) = self.buckets.get_mut(place.bucket as usize) else { return };
+        if place == NOWHERE {
+            return;
+        }
+        let bucket = self.buckets.at(place.bucket);
         bucket.documents.swap_remove(place.position as usize);
         if let Some(moved) = bucket.documents.get(place.position as usize).copied() {
             *self.place_mut(moved) = place;
@@ -145,18 +178,15 @@ impl Index {
         }
         let slot = slot_of(&key);
         // A free bucket has the empty key, which no value has.
-        if self.buckets.get(self.shortcuts[slot] as usize).is_none_or(|bucket| bucket.key != key) {
+        if self.buckets.get(self.shortcuts[slot]).is_none_or(|bucket| bucket.key != key) {
             self.shortcuts[slot] = self.by_key.get(&key).copied().unwrap_or_else(|| self.add_bucket(key));
         }
         self.shortcuts[slot]
     }
 
     fn add_bucket(&mut self, key: Key) -> u32 {
-        let bucket = self.free.pop().unwrap_or_else(|| {
-            self.buckets.push(Bucket::default());
-            self.buckets.len() as u32 - 1
-        });
-        self.buckets[bucket as usize].key = key.clone();
+        let bucket = self.free.pop().unwrap_or_else(|| self.buckets.grow());
+        self.buckets.at(bucket).key = key.clone();
         self.by_key.insert(key, bucket);
         bucket
     }

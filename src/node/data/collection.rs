@@ -248,15 +248,26 @@ fn decode<T: DeserializeOwned>(id: &str, shown: Shown) -> Result<T, CollectionEr
 }
 
 fn encode<T: Serialize>(id: &str, value: &T) -> Result<Map<String, Json>, CollectionError> {
+    let json = serde_json::to_value(value);
     // serde_json silently writes an infinite number or NaN as null, but CEL keeps such numbers. So convert the value to
     // CEL to find them.
-    if let Some(field) = cel::to_value(value).ok().and_then(|value| not_finite(&value)) {
+    if json.as_ref().map_or(true, has_null)
+        && let Some(field) = cel::to_value(value).ok().and_then(|value| not_finite(&value))
+    {
         return Err(CollectionError::NotFinite { id: id.to_owned(), field });
     }
-    match serde_json::to_value(value) {
+    match json {
         Ok(Json::Object(fields)) => Ok(fields),
         Ok(_) => Err(CollectionError::NotAnObject),
         Err(cause) => Err(CollectionError::Shape { id: id.to_owned(), cause }),
+    }
+}
+
+fn has_null(value: &Json) -> bool {
+    match value {
+        Json::Array(items) => items.iter().any(has_null),
+        Json::Object(members) => members.values().any(has_null),
+        value => value.is_null(),
     }
 }
 

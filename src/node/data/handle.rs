@@ -23,7 +23,7 @@ use super::expiry::{NotedAges, SavingAges};
 use super::filtered::Sessions;
 use super::find::Searches;
 use super::idempotency::{KeyBudget, KeyRetention, KeyedRequest};
-use super::write::DocumentWrite;
+use super::write::{DocumentWrite, OpenGroup};
 #[cfg(doc)]
 use crate::Node;
 use crate::runtime::driver::ConflictListener;
@@ -48,6 +48,7 @@ pub(crate) struct DataState {
     pub saving_ages: SavingAges,
     pub filtered: Sessions,
     pub contacts: Contacts,
+    pub(super) open_group: OpenGroup,
     pub(super) training: Training,
     pub(super) idempotency: KeyBudget,
     pub(super) searches: Searches,
@@ -79,6 +80,7 @@ impl DataState {
             noted_ages,
             saving_ages,
             filtered,
+            open_group: OpenGroup::default(),
             training,
             idempotency,
             searches,

@@ -160,7 +160,7 @@ pub(crate) async fn write_back(
             missing: Missing::Create,
             diff: true,
         };
-        match node.apply(&[write], Durability::Memory).await {
+        match node.apply(vec![write], Durability::Memory).await {
             Ok(_) => return Ok(()),
             Err(WriteError::Precondition { .. }) => tries += 1,
             Err(error) => match not_taken_back(&error, &here) {

@@ -1,14 +1,13 @@
 //! Turns a write with preconditions or a patch into a plain [`Write`].
 
-use std::cell::LazyCell;
-use std::sync::Arc;
+use std::cell::{LazyCell, OnceCell};
 
-use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::{Address, Patch, PatchError, Revision, Schema, Write, path};
+use folkmoot_core::conflict::dispute::is_dispute;
+use folkmoot_core::document::{Address, DocumentView, Patch, PatchError, Revision, Schema, Write, path};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::vms;
 use json_patch::PatchOperation;
-use serde_json::Value as Json;
+use serde_json::{Map, Value as Json};
 
 use super::conflicts::COLLECTION;
 
@@ -55,29 +54,45 @@ pub(crate) fn refuse_frozen(
 
 /// Gives access to a document as it was before a write.
 pub(crate) struct Before<'a> {
-    pub exists: bool,
-    pub schema: Arc<Schema>,
-    /// The document as readers see it.
-    pub shown: Box<dyn Fn() -> Option<Shown> + 'a>,
+    exists: bool,
+    schema: &'a Schema,
+    source: Source<'a>,
+}
+
+enum Source<'a> {
+    Here(&'a Replica, &'a str, Now),
+    Copied(&'a DataNode, Option<&'a Copied>),
 }
 
 impl<'a> Before<'a> {
-    pub fn here(replica: &'a Replica, name: &'a str, now: Now) -> Self {
-        let document = replica.state().document(name);
-        Self {
-            exists: replica.state().is_visible(name),
-            schema: replica.schemas().of(collection_of(name)).0.clone(),
-            shown: Box::new(move || show(replica, name, document?, now)),
-        }
+    pub fn here(replica: &'a Replica, address: &'a Address, now: Now) -> Self {
+        let (name, schema) = (address.as_str(), replica.schemas().of(address.collection()).0);
+        Self { exists: replica.state().is_visible(name), schema, source: Source::Here(replica, name, now) }
     }
 
     /// Reads a copy, without the replica's lock. `copied` is `None` if the write does not read the document.
-    pub fn copied(node: &'a DataNode, address: &Address, exists: bool, copied: Option<&'a Copied>) -> Self {
-        Self {
-            exists,
-            schema: node.schema_of(address.collection()),
-            shown: Box::new(move || node.show_copied(copied?, node.now())),
+    pub fn copied(node: &'a DataNode, exists: bool, schema: &'a Schema, copied: Option<&'a Copied>) -> Self {
+        Self { exists, schema, source: Source::Copied(node, copied) }
+    }
+
+    /// The document as readers see it.
+    fn shown(&self) -> Option<Shown> {
+        match self.source {
+            Source::Here(replica, name, now) => show(replica, name, replica.state().document(name)?, now),
+            Source::Copied(node, copied) => node.show_copied(copied?, node.now()),
         }
+    }
+
+    /// The fields that a merge patch names, as readers see them. `None` if the caller must read the whole document: a
+    /// resolver may look at any field, and the fields of a dispute depend on each other.
+    fn named_by(&self, patch: &Patch) -> Option<DocumentView> {
+        let (Source::Here(replica, name, _), Patch::Merge(Json::Object(patch))) = (&self.source, patch) else {
+            return None;
+        };
+        let document = replica.state().document(name).filter(|_| !is_dispute(name))?;
+        let is_named = |field: &str| self.schema.names(field).any(|name| patch.contains_key(name));
+        let view = DocumentView::of_fields(document, self.schema, &replica.state().replica_table, &is_named)?;
+        view.siblings.is_empty().then_some(view)
     }
 }
 
@@ -90,20 +105,19 @@ pub(crate) enum Earlier {
     Deleted,
 }
 
-/// Checks the preconditions of a write, and applies its patch. `body` is a copy of `write.body`. Copy a large body
-/// before you lock the replica.
+/// Checks the preconditions of a write, and applies its patch.
 pub(crate) fn resolve(
     before: &Before<'_>,
     index: usize,
     write: &DocumentWrite,
-    body: WriteBody,
     earlier: Earlier,
 ) -> Result<Write, WriteError> {
     let address = &write.address;
     // A large document is slow to read, so it is read at most once.
-    let view = LazyCell::new(&before.shown);
+    let read = OnceCell::new();
+    let shown = || read.get_or_init(|| before.shown()).as_ref();
     let exists = before.exists || earlier == Earlier::Written;
-    let etag = || view.as_ref().map(|shown| shown.etag.clone());
+    let etag = || shown().map(|shown| shown.etag.clone());
     let meets = match &write.if_match {
         None => true,
         Some(IfMatch::Any) => exists,
@@ -117,10 +131,9 @@ pub(crate) fn resolve(
         return Err(WriteError::NotFound { index, address: address.clone() });
     }
     let refused = |reason: String| WriteError::Patch { index, reason: format!("{address}: {reason}") };
-    let shown = || view.as_ref().map(|shown| shown.view.clone());
-    let body = match body {
+    let body = match write.body.clone() {
         WriteBody::Put(fields) if exists && address.collection() == vms::COLLECTION => {
-            WriteBody::Put(vms::put_over(fields, &shown().unwrap_or_default().fields))
+            WriteBody::Put(vms::put_over(fields, shown().map_or(&Map::new(), |shown| &shown.view.fields)))
         }
         body => body,
     };
@@ -147,8 +160,12 @@ pub(crate) fn resolve(
         WriteBody::JsonPatch(patch) => Patch::Json(patch),
         WriteBody::MergePatch(patch) => Patch::Merge(patch),
     };
-    let shown = if create && earlier == Earlier::Deleted { None } else { shown() };
-    Revision::new(patch, shown, &before.schema, write.diff).map(Write::Revision).map_err(|error| match error {
+    let view = match read.into_inner() {
+        _ if create && earlier == Earlier::Deleted => None,
+        Some(shown) => shown.map(|shown| shown.view),
+        None => before.named_by(&patch).or_else(|| Some(before.shown()?.view)),
+    };
+    Revision::new(patch, view, before.schema, write.diff).map(Write::Revision).map_err(|error| match error {
         PatchError::Names(error) => WriteError::Plan { index, error },
         PatchError::Conflict(reason) => refused(reason),
     })

@@ -224,7 +224,10 @@ impl DataNode {
 
     /// See [`Node::wait_for`].
     pub(crate) async fn wait_for(&self, token: &SessionToken, wait: Duration) -> Result<(), Behind> {
-        self.inner.wait_until(wait, || self.inner.replica.read().sessions().satisfies(token)).await;
+        let is_satisfied = || self.inner.replica.read_intact().is_ok_and(|it| it.sessions().satisfies(token));
+        if is_satisfied() || self.inner.wait_until(wait, is_satisfied).await {
+            return Ok(());
+        }
         self.check_intact().map_err(|broken| Behind { reason: broken.to_string() })?;
         let replica = self.inner.replica.read();
         let reason = match replica.sessions().missing_of(token) {

@@ -190,7 +190,8 @@ impl HistoryThread {
                 upkeep.is_disk_full = node.disk_is_full.load(Ordering::Relaxed);
                 // The state of a broken node must not become a base. Unwinding ends this thread.
                 let state = || node.replica.read_intact().unwrap_or_else(|broken| resume_unwind(Box::new(broken)));
-                let tick = || upkeep.tick(archive, &now, || state().base_snapshot());
+                let snapshot = || state().base_snapshot();
+                let tick = || upkeep.tick(archive, &now, || snapshot().finish());
                 if let Err(error) = node.watchdog.watch(Operation::History, node.effects.history.write_bytes(), tick) {
                     tracing::warn!(%error, "the upkeep of the history failed; trying again later");
                 }

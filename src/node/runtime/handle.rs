@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::panic::Location;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -15,6 +16,7 @@ use tokio::sync::watch;
 
 use super::bottleneck::Bottleneck;
 use super::chaos::Faults;
+use super::deadline::within;
 use super::disk_budget::DiskBudget;
 use super::driver::{ConflictListener, Effects, FREE_BYTES_MIN};
 use super::memory::MemoryBudget;
@@ -237,7 +239,7 @@ impl Runtime {
                 }
             }
         };
-        let _ = tokio::time::timeout(wait, waiting).await;
+        within(wait, pin!(waiting)).await;
         self.outcome_of_wait(self.is_durable(seq), wait)
     }
 

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, Location, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use folkmoot_core::engine::timing::Timing;
@@ -18,8 +18,8 @@ use crate::Broken;
 
 /// Log when the lock is held for longer than this.
 const LONG: Duration = Duration::from_millis(10);
-/// The minimum time between two warnings about the lock. Each warning says how many warnings were skipped.
-const LINE_EVERY: Duration = Duration::from_secs(1);
+/// A long hold starts an interval of this length. After it, one warning names its longest hold, and counts the others.
+const INTERVAL: Duration = Duration::from_secs(1);
 /// A search indexes at most this many portions before it scans instead. That takes up to 64 ms, and covers a whole
 /// group of the largest fields.
 const INDEX_PORTIONS_MAX: usize = 32;
@@ -37,8 +37,24 @@ struct HoldTimes {
     reading: Mutex<Timing>,
     writing: Mutex<Timing>,
     longest_us: AtomicU64,
-    /// The time of the last warning, and the number of warnings that were skipped after it.
-    warned: Mutex<(Option<Instant>, u64)>,
+    interval: Mutex<Option<Interval>>,
+    /// True while there is an interval. Other holds then need not lock it.
+    has_interval: AtomicBool,
+}
+
+/// The long holds that wait for their warning.
+#[derive(Debug)]
+struct Interval {
+    since: Instant,
+    longest: Hold,
+    left_out: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Hold {
+    took: Duration,
+    by: Holder,
+    writes: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -206,26 +222,33 @@ impl Drop for Stopwatch<'_> {
         let timing = if self.writes { &self.held.writing } else { &self.held.reading };
         timing.lock().record(took_us);
         self.held.longest_us.fetch_max(took_us, Ordering::Relaxed);
-        if took > LONG
-            && let Some(left_out) = self.held.due_line(Instant::now())
-        {
-            let (held_ms, writes) = (took.as_millis() as u64, self.writes);
-            tracing::warn!(held_ms, by = %self.by, writes, left_out, "the replica's lock was held too long");
+        let hold = Hold { took, by: self.by, writes: self.writes };
+        if let Some(Interval { longest, left_out, .. }) = self.held.note(hold, self.since + took) {
+            let (held_ms, writes) = (longest.took.as_millis() as u64, longest.writes);
+            tracing::warn!(held_ms, by = %longest.by, writes, left_out, "the replica's lock was held too long");
         }
     }
 }
 
 impl HoldTimes {
-    /// Returns the number of warnings that were skipped since the last warning. Returns `None` if it is too early for a
-    /// new warning.
-    fn due_line(&self, now: Instant) -> Option<u64> {
-        let mut warned = self.warned.lock();
-        if warned.0.is_some_and(|last| now.duration_since(last) < LINE_EVERY) {
-            warned.1 += 1;
+    /// Notes a hold that ended at `now`. Returns the interval if it is over. Each tick takes the lock, so that happens
+    /// in an idle node, too.
+    fn note(&self, hold: Hold, now: Instant) -> Option<Interval> {
+        if hold.took <= LONG && !self.has_interval.load(Ordering::Relaxed) {
             return None;
         }
-        warned.0 = Some(now);
-        Some(std::mem::take(&mut warned.1))
+        let mut interval = self.interval.lock();
+        match &mut *interval {
+            _ if hold.took <= LONG => {}
+            None => *interval = Some(Interval { since: now, longest: hold, left_out: 0 }),
+            Some(Interval { longest, left_out, .. }) => {
+                *longest = std::cmp::max_by_key(*longest, hold, |hold| hold.took);
+                *left_out += 1;
+            }
+        }
+        let over = interval.take_if(|interval| now >= interval.since + INTERVAL);
+        self.has_interval.store(interval.is_some(), Ordering::Relaxed);
+        over
     }
 }
 
@@ -244,12 +267,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_at_most_one_a_second_and_count_those_left_out() {
+    fn one_warning_names_the_longest_hold_of_its_interval_and_counts_the_others() {
         let (held, start) = (HoldTimes::default(), Instant::now());
-        let at = |ms| held.due_line(start + Duration::from_millis(ms));
-        assert_eq!(
-            [at(0), at(10), at(999), at(1_000), at(1_500), at(2_100)],
-            [Some(0), None, None, Some(2), None, Some(1)]
-        );
+        let note = |(at_ms, took_ms, kind)| {
+            let hold =
+                Hold { took: Duration::from_millis(took_ms), by: Holder::Input { kind, bytes: 0 }, writes: true };
+            let Interval { longest, left_out, .. } = held.note(hold, start + Duration::from_millis(at_ms))?;
+            Some(format!("at {at_ms}: {} ms by {}, {left_out} left out", longest.took.as_millis(), longest.by))
+        };
+        let first = [(0, 11, "a"), (200, 170, "b"), (300, 1, "c"), (999, 20, "d"), (1_000, 1, "e")];
+        let second = [(2_500, 1, "f"), (3_000, 12, "g"), (3_999, 1, "h"), (4_000, 1, "i"), (9_000, 1, "j")];
+        let warnings = Vec::from_iter(first.into_iter().chain(second).filter_map(note));
+        assert_eq!(warnings, ["at 1000: 170 ms by b, 2 left out", "at 4000: 12 ms by g, 0 left out"]);
     }
 }

@@ -74,7 +74,7 @@ impl ChangeLog {
     }
 
     /// The documents that changed after a position, maybe with duplicates. `None` if the list has dropped some of them.
-    pub fn since(&self, position: u64) -> Option<impl Iterator<Item = &Arc<str>>> {
+    pub fn since(&self, position: u64) -> Option<impl ExactSizeIterator<Item = &Arc<str>>> {
         let count = usize::try_from(self.end.checked_sub(position)?).ok()?;
         Some(self.names.range(self.names.len().checked_sub(count)?..))
     }

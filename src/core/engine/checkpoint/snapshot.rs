@@ -10,12 +10,12 @@ use super::format::{BLOCK_BYTES, BlockWriter, Blocks, FileWriter, Record};
 use super::pages::SavedPages;
 use super::{CheckpointError, Header};
 use crate::clock::ReplicaId;
-use crate::document::Document;
 use crate::document::codec::encode_serde;
 use crate::engine::consensus::{Consensus, Registers};
 use crate::engine::context::Context;
 use crate::engine::disk::rows::ReplicaMark;
-use crate::engine::{Loaded, Mutant};
+use crate::engine::state::Named;
+use crate::engine::{Deferred, Loaded, Mutant};
 
 /// A part ends after the document that brings it to this size. A thread compresses a part in about a millisecond.
 const PART_BYTES: usize = 8 * BLOCK_BYTES;
@@ -37,7 +37,7 @@ pub struct Snapshot {
     /// You can set `id`, `quorum`, `missing` and `last_seen_ms` before you call a method.
     pub header: Header,
     meta: Vec<(Vec<u8>, Vec<u8>)>,
-    documents: Vec<(Arc<str>, Document)>,
+    documents: Vec<Named>,
     registers: Arc<Registers>,
     replicas: ReplicaMark,
     /// Empty in a full checkpoint.
@@ -48,16 +48,11 @@ pub struct Snapshot {
 
 /// A range of the documents of a snapshot.
 #[derive(Debug)]
-pub struct Part(Vec<(Arc<str>, Document)>, Arc<SavedPages>);
+pub struct Part(Vec<Named>, Arc<SavedPages>);
 
-fn changed_since(mark: &Mark, cx: &Context<'_>) -> Option<Vec<(Arc<str>, Document)>> {
+fn changed_since(mark: &Mark, cx: &Context<'_>) -> Option<Deferred<Vec<Named>>> {
     let (_, position) = mark.position.filter(|(replica, _)| *replica == cx.own.id)?;
-    let mut names = cx.state.changed_after(position)?;
-    if cx.config.planted(Mutant::CheckpointForgetsDeletion) {
-        names.retain(|name| cx.state.document(name).is_some());
-    }
-    let share = |name: &Arc<str>| (name.clone(), cx.state.document(name).cloned().unwrap_or_default());
-    Some(names.into_iter().map(share).collect())
+    cx.state.changed_after(position)
 }
 
 impl Loaded {
@@ -65,7 +60,7 @@ impl Loaded {
     /// show what a majority has decided.
     pub fn into_snapshot(self, node: &str, at_ms: u64) -> Result<Snapshot, CheckpointError> {
         let (mut state, cluster) = (self.state, self.cluster.ok_or(CheckpointError::NoCluster)?);
-        let documents = state.snapshot();
+        let documents = state.snapshot().finish();
         let consensus = Consensus::load(self.ballots, 0, ReplicaId::from_bytes(&[0; 48]), std::iter::empty());
         let header = Header {
             id: format!("cp-{at_ms}-{:08x}", xxh3_64(&encode_serde(&state.digest())) as u32),
@@ -95,7 +90,7 @@ impl Snapshot {
         registers: Option<Arc<Registers>>,
         token_max: u64,
         cx: &mut Context<'_>,
-    ) -> Result<Self, CheckpointError> {
+    ) -> Result<Deferred<Self>, CheckpointError> {
         let cluster = cx.membership.cluster().ok_or(CheckpointError::NoCluster)?;
         let (parent, changed) = since.and_then(|mark| Some((mark, changed_since(mark, cx)?))).unzip();
         let documents = changed.unwrap_or_else(|| cx.state.snapshot());
@@ -108,7 +103,7 @@ impl Snapshot {
             node: cx.config.name.clone(),
             at_ms: cx.now.wall_ms,
             documents: cx.state.counts().documents as u64,
-            changed: documents.len() as u64,
+            changed: 0,
             digest: cx.state.digest(),
             registers: registers.as_ref().map(|registers| registers.len() as u64),
             quorum: registers.is_some(),
@@ -119,7 +114,15 @@ impl Snapshot {
         };
         let (parent, replicas) = (parent.cloned().unwrap_or_default(), cx.state.replica_mark());
         let (meta, registers) = (cx.state.meta_rows_since(&parent.replicas), registers.unwrap_or_default());
-        Ok(Snapshot { header, meta, documents, registers, replicas, parent, position })
+        let forgets_deletions = cx.config.planted(Mutant::CheckpointForgetsDeletion);
+        Ok(Deferred::new(move || {
+            let mut documents = documents.finish();
+            if forgets_deletions {
+                documents.retain(|(_, document)| !document.is_empty());
+            }
+            let header = Header { changed: documents.len() as u64, ..header };
+            Snapshot { header, meta, documents, registers, replicas, parent, position }
+        }))
     }
 
     /// Keep the mark once the file is stored. If the file cannot be stored, the previous mark is still valid.

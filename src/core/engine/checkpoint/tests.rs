@@ -21,7 +21,7 @@ fn settled(nodes: usize) -> TestCluster {
 }
 
 fn take(net: &mut TestCluster, since: Option<&Mark>, registers: Option<Arc<Registers>>) -> Snapshot {
-    net.nodes[0].replica.checkpoint(since, registers, net.now).unwrap()
+    net.nodes[0].replica.checkpoint(since, registers, net.now).unwrap().finish()
 }
 
 fn documents(chain: &[&Snapshot], prefix: &str) -> Json {

@@ -24,8 +24,6 @@ use crate::engine::outbox::Outbox;
 use crate::engine::state::State;
 use crate::engine::{Config, Event, Limits, Mutant, Now, Output, Ticket};
 
-/// A flush is due when this many pages have changed. Small ops on many pages could otherwise make a huge flush.
-const FLUSH_PAGES: usize = 16_384;
 /// The maximum number of flushed log files to keep. With one flush per minute, they cover almost three days.
 const KEPT_FILES_MAX: usize = 4_096;
 
@@ -170,7 +168,7 @@ impl Persistence {
     fn is_flush_due(&self, cx: &Context<'_>) -> bool {
         self.running.is_empty()
             && (self.current_file_bytes() >= cx.config.limits.flush_bytes
-                || cx.state.dirty.distinct_pages >= FLUSH_PAGES
+                || cx.state.dirty.is_full()
                 || self.flush_due_ms.is_some_and(|due_ms| due_ms <= cx.now.mono_ms()))
     }
 

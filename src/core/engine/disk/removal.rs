@@ -3,14 +3,47 @@
 use crate::clock::Clock;
 use crate::engine::Mutant;
 use crate::engine::context::Context;
+use crate::engine::state::State;
 
 /// The floor travels as a difference from the clock. So it also rises without removal records, once it lacks this many
 /// replicas. Their rows take about 50 KB on a new link.
 const FLOOR_LAG_REPLICAS: usize = 1_024;
 
-/// Drops the removal records that the clean-up clock covers. If there are too many, the collection floor rises
-/// without waiting for any member. Rule R3 makes both safe: a member below the floor compares its whole state.
-pub(in crate::engine) fn collect(durable: &Clock, cx: &mut Context<'_>) {
+/// To drop the records of a document takes as long as to visit this many documents.
+const DOCUMENT_COST: usize = 16;
+
+/// Raises the floor in slices, because a clean-up can affect a million documents.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct Collector {
+    /// The floor at the end of the running clean-up.
+    goal: Option<Clock>,
+}
+
+impl Collector {
+    /// Starts to drop the removal records that the clean-up clock covers. If there are too many, the collection floor
+    /// rises without waiting for any member. Rule R3 makes both safe: a member below the floor compares its state.
+    pub fn start(&mut self, durable: &Clock, cx: &mut Context<'_>) {
+        if let Some(floor) = next_floor(durable, cx) {
+            self.goal.get_or_insert_default().join(&floor);
+            self.step(cx);
+        }
+    }
+
+    /// True if [`Collector::step`] is due. A clean-up is faster than the store, so it waits for the flushes.
+    pub fn has_work(&self, state: &State) -> bool {
+        self.goal.is_some() && !state.dirty.is_full()
+    }
+
+    pub fn step(&mut self, cx: &mut Context<'_>) {
+        let Some(goal) = &self.goal else { return };
+        cx.state.raise_floor_towards(goal, cx.config.limits.visited_at_once / DOCUMENT_COST);
+        cx.out.commit.touch();
+        self.goal.take_if(|goal| cx.state.floor.covers_all(goal));
+    }
+}
+
+/// `None` if the floor stays.
+fn next_floor(durable: &Clock, cx: &mut Context<'_>) -> Option<Clock> {
     let overview = cx.membership.overview();
     let (records, state) = (cx.state.counts().removal_records, &mut *cx.state);
     if cx.config.planted(Mutant::EndedReplicaForgotten) {
@@ -20,20 +53,20 @@ pub(in crate::engine) fn collect(durable: &Clock, cx: &mut Context<'_>) {
     }
     let lacked = || overview.cleanup.differences(&state.floor).filter(|(_, _, floor)| *floor == 0);
     if records == 0 && lacked().nth(FLOOR_LAG_REPLICAS).is_none() {
-        return;
+        return None;
     }
     if cx.config.planted(Mutant::PrunedTooEarly) {
         let kept = state.floor.clone();
         state.raise_floor(durable);
         state.floor = kept;
-        return;
+        return None;
     }
     let forced = records > cx.config.limits.removal_records;
     let floor = if forced { durable } else { &overview.cleanup };
-    if !state.floor.covers_all(floor) {
-        cx.out.tally.floors_raised += 1;
-        cx.out.tally.floors_forced += u64::from(forced);
-        state.raise_floor(floor);
-        cx.out.commit.touch();
+    if state.floor.covers_all(floor) {
+        return None;
     }
+    cx.out.tally.floors_raised += 1;
+    cx.out.tally.floors_forced += u64::from(forced);
+    Some(floor.clone())
 }

@@ -41,6 +41,9 @@ use crate::engine::members::has_data::HAS_DATA;
 use crate::engine::state::State;
 use crate::history::ledger::{self, Ledger};
 
+/// A flush is due when this many pages have changed. Small ops on many pages could otherwise make a huge flush.
+const FLUSH_PAGES: usize = 16_384;
+
 /// Pages and rows that changed since they were last written out.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct DirtyRows {
@@ -48,7 +51,7 @@ pub(in crate::engine) struct DirtyRows {
     gone: Vec<Vec<u8>>,
     written: ReplicaMark,
     /// The number of changed pages when duplicates were last removed from `pages`.
-    pub distinct_pages: usize,
+    distinct_pages: usize,
 }
 
 /// The rows of the replicas at one moment. The default has none. The head of a chain changes only with its seq.
@@ -60,6 +63,11 @@ pub(in crate::engine) struct ReplicaMark {
 }
 
 impl DirtyRows {
+    /// True if there are enough changes for a flush.
+    pub fn is_full(&self) -> bool {
+        self.distinct_pages + self.gone.len() >= FLUSH_PAGES
+    }
+
     pub fn page(&mut self, document: u32, page: u32) {
         if self.pages.last() == Some(&(document, page)) {
             return;

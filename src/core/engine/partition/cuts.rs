@@ -3,7 +3,7 @@
 //! A member is away once the failure detector reports it as down. Its absence counts from its last message, and ends
 //! with its next heartbeat. Memory is bounded by the number of linked members and by [`CHANGED_MAX`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::observation::{ConflictRef, NAMES_MAX};
@@ -11,6 +11,7 @@ use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::conflict::Conflict;
 use crate::engine::Now;
 use crate::engine::conflicts::{Documents, Finding};
+use crate::engine::index::Walk;
 use crate::engine::members::MembershipView;
 
 /// The maximum number of changed documents to remember for the report. Their names are shared with the state. Each
@@ -32,6 +33,8 @@ pub const FOUND_MAX: usize = 4_096;
 pub struct Cuts {
     pub(super) away: BTreeMap<NodeId, Away>,
     pub(super) back: BTreeMap<NodeId, Back>,
+    /// The searches that have not ended yet.
+    pub(super) searches: VecDeque<Search>,
     /// The tokens of locks when the partition began, as far as this voter knows them.
     pub(super) tokens: BTreeMap<Arc<str>, u64>,
     /// Conflicts found since a member came back, by id. They are kept here, because they may be resolved before the
@@ -87,6 +90,14 @@ pub(super) struct Back {
     /// True once the other side's changes have arrived and this node has found their documents.
     pub has_arrived: bool,
     pub changed: Changed,
+}
+
+/// Finds the documents that one side changed while a member was away. It can take several steps.
+#[derive(Debug)]
+pub(super) struct Search {
+    pub node: NodeId,
+    pub is_here: bool,
+    pub walk: Walk,
 }
 
 pub(super) type Names = BTreeSet<Arc<str>>;
@@ -161,7 +172,12 @@ impl Cuts {
     pub(super) fn is_due(&self, detection: bool, now_ms: u64) -> bool {
         let Some(last_ms) = self.back.values().map(|back| back.until_ms).max() else { return false };
         let seen = detection && self.back.values().all(|back| back.has_arrived) || now_ms >= last_ms + PATIENCE_MS;
-        now_ms >= self.not_before_ms && now_ms >= last_ms + SETTLE_MS && seen
+        now_ms >= self.not_before_ms && now_ms >= last_ms + SETTLE_MS && seen && !self.is_searching()
+    }
+
+    /// True if work waits for the next tick.
+    pub(in crate::engine) fn is_searching(&self) -> bool {
+        !self.searches.is_empty()
     }
 
     /// The number of further names that can be stored.

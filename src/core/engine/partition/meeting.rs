@@ -8,17 +8,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::cuts::{Away, Back, Changed};
+use super::cuts::{Away, Back, Changed, Search};
 use super::{Context, Cuts};
-use crate::clock::{Clock, Dot, NodeId};
+use crate::clock::{Dot, NodeId};
+use crate::document::address::collection_of;
 use crate::document::collections::Property;
 use crate::engine::Mutant;
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::members::detector::Liveness;
+use crate::engine::work::Budget;
 
 /// The maximum number of locks to remember when a partition begins. It is enough for a large fleet. Each lock takes 100
 /// bytes.
 const TOKENS_MAX: usize = 4_096;
+/// To add a name to a large set takes as long as to visit this many documents.
+const NAME_COST: usize = 2;
 
 impl Cuts {
     /// Notes that a member cannot be reached any more.
@@ -94,9 +98,9 @@ impl Cuts {
                 false => lacked.set(slot, Dot::SEQ_MAX),
             }
         }
-        let lacked = changed_between(&lacked, &cx.documents.state.clock, cx);
-        let Some(Away { since_ms, mut changed, .. }) = self.away.remove(&peer) else { return };
-        changed.here.extend(lacked.into_iter().take(self.room()));
+        let Some(Away { since_ms, changed, .. }) = self.away.remove(&peer) else { return };
+        let walk = cx.documents.state.walk(&lacked, &cx.documents.state.clock);
+        self.searches.push_back(Search { node: peer, is_here: true, walk });
         let (until_ms, kept_link) = (cx.now.mono_ms(), !contact);
         let back = Back { since_ms, until_ms, restarted, kept_link, low, high, has_arrived: false, changed };
         self.back.insert(peer, back);
@@ -112,21 +116,41 @@ impl Cuts {
     pub(super) fn find_remote_changes(&mut self, cx: &Context<'_>) {
         let came = |(_, back): &(&NodeId, &Back)| !back.has_arrived && cx.documents.state.clock.covers_all(&back.high);
         let came: Vec<NodeId> = self.back.iter().filter(came).map(|(node, _)| *node).collect();
-        for node in came {
-            self.find_changes_of(node, cx);
+        came.into_iter().for_each(|node| self.begin_search_there(node, cx));
+        self.search(&mut Budget::of_step(&cx.documents.config.limits), cx);
+    }
+
+    pub(super) fn begin_search_there(&mut self, node: NodeId, cx: &Context<'_>) {
+        let Some(back) = self.back.get_mut(&node) else { return };
+        back.has_arrived = true;
+        if !cx.documents.config.planted(Mutant::OtherSideForgotten) {
+            let walk = cx.documents.state.walk(&back.low, &back.high);
+            self.searches.push_back(Search { node, is_here: false, walk });
         }
     }
 
-    pub(super) fn find_changes_of(&mut self, node: NodeId, cx: &Context<'_>) {
-        let Some(back) = self.back.get(&node) else { return };
-        let mut learned = changed_between(&back.low, &back.high, cx);
-        if cx.documents.config.planted(Mutant::OtherSideForgotten) {
-            learned.clear();
-        }
-        let room = self.room();
-        if let Some(back) = self.back.get_mut(&node) {
-            back.has_arrived = true;
-            back.changed.there.extend(learned.into_iter().take(room));
+    /// Continues the searches until the budget ends.
+    pub(super) fn search(&mut self, budget: &mut Budget, cx: &Context<'_>) {
+        while budget.is_left()
+            && let Some(mut search) = self.searches.pop_front()
+        {
+            let mut room = self.room();
+            let away = self.away.get_mut(&search.node).map(|away| &mut away.changed);
+            let Some(changed) = self.back.get_mut(&search.node).map(|back| &mut back.changed).or(away) else {
+                continue;
+            };
+            let names = if search.is_here { &mut changed.here } else { &mut changed.there };
+            while room > 0
+                && let Some(at) = search.walk.next()
+            {
+                let name = &cx.documents.state.stored(at).name;
+                let is_per_node = Property::PerNode.holds_for(collection_of(name));
+                room -= usize::from(!is_per_node && names.insert(name.clone()));
+                budget.spend(NAME_COST);
+                if !budget.is_left() {
+                    return self.searches.push_front(search);
+                }
+            }
         }
     }
 }
@@ -134,18 +158,6 @@ impl Cuts {
 /// See [`Away::is_confirmed`].
 pub(super) fn is_cut_off(node: &NodeId, cx: &Context<'_>) -> bool {
     !cx.membership.in_tree() || cx.membership.voters_reach(node) != Some(true)
-}
-
-fn changed_between(low: &Clock, high: &Clock, cx: &Context<'_>) -> Vec<Arc<str>> {
-    let of_own =
-        |name: &str| name.split_once('/').is_some_and(|(collection, _)| Property::PerNode.holds_for(collection));
-    let names = cx
-        .documents
-        .state
-        .documents_between(low, high)
-        .into_iter()
-        .map(|at| cx.documents.state.stored(at).name.clone());
-    names.filter(|name| !of_own(name)).collect()
 }
 
 /// The tokens of all locks that this voter knows.

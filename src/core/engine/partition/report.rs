@@ -14,6 +14,7 @@ use crate::document::{Address, Document, Write};
 use crate::engine::conflicts::{Documents, collection_of};
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::members::detector::Liveness;
+use crate::engine::work::Budget;
 use crate::engine::{Mutant, Now};
 
 /// The maximum number of reports to keep for each node. A report is rarely larger than 4 KB. In a full mesh of 32
@@ -27,6 +28,7 @@ impl Cuts {
     /// that cannot come back.
     pub(in crate::engine) fn on_tick(&mut self, cx: &Context<'_>) {
         if self.is_empty() {
+            self.searches.clear();
             return;
         }
         // A member that left or was evicted does not come back. Neither does a former neighbour that runs again.
@@ -34,6 +36,9 @@ impl Cuts {
             .retain(|node, _| cx.membership.members().is_present(node) && !cx.membership.is_reached_elsewhere(node));
         self.away.iter_mut().for_each(|(node, away)| away.is_confirmed = away.is_confirmed || is_cut_off(node, cx));
         self.find_remote_changes(cx);
+        if self.is_searching() {
+            return;
+        }
         // If a member has no changes, it was only down or paused. Do not report this as a partition: each of its peers
         // would write a report. Wait a moment, because the first heartbeats after a pause are old.
         self.back.retain(|node, back| {
@@ -62,7 +67,8 @@ impl Cuts {
     pub(in crate::engine) fn report(&mut self, id: &str, cx: &Context<'_>) -> Option<Vec<(Address, Write)>> {
         let unseen: Vec<NodeId> =
             self.back.iter().filter(|(_, back)| !back.has_arrived).map(|(node, _)| *node).collect();
-        unseen.into_iter().for_each(|node| self.find_changes_of(node, cx));
+        unseen.into_iter().for_each(|node| self.begin_search_there(node, cx));
+        self.search(&mut Budget::unlimited(), cx);
         let report = (Address::new(COLLECTION, id).ok()?, Write::Put(self.observation(cx).fields()));
         let outdated = outdated(cx).into_iter().filter_map(|name| Some((Address::parse(&name).ok()?, Write::Delete)));
         Some(outdated.chain([report]).collect())

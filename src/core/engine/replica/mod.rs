@@ -36,7 +36,7 @@ use super::consensus::Consensus;
 use super::consensus::vote::Votes;
 use super::context::Identity;
 use super::disk::persistence::Persistence;
-use super::disk::removal;
+use super::disk::removal::Collector;
 use super::gossip::live::Parked;
 use super::gossip::outgoing::Group;
 use super::gossip::salvaged::Salvaged;
@@ -76,6 +76,8 @@ pub struct Replica {
     pub(super) membership: Membership,
     fences: Fences,
     writes: LocalWrites,
+    /// True during [`Replica::write_together`].
+    is_writing_together: bool,
     inheritance: Inheritance,
     group: Group,
     parked: Parked,
@@ -90,6 +92,7 @@ pub struct Replica {
     cuts: Cuts,
     clock_reports: ClockReports,
     disk: Persistence,
+    collector: Collector,
     heartbeat_due_us: u64,
     collect_due_us: u64,
     scheduled_us: u64,
@@ -123,6 +126,7 @@ impl Replica {
             membership,
             fences: Fences::load(quarantine, wrote, &own),
             writes: LocalWrites::new(),
+            is_writing_together: false,
             inheritance: Inheritance::new(stopped),
             group: Group::new(slot),
             parked: Parked::default(),
@@ -137,6 +141,7 @@ impl Replica {
             cuts: Cuts::default(),
             clock_reports: ClockReports::default(),
             disk,
+            collector: Collector::default(),
             heartbeat_due_us: now.mono_us,
             collect_due_us: now.mono_us,
             scheduled_us: u64::MAX,
@@ -273,7 +278,11 @@ impl Replica {
         if self.salvaged.is_due() {
             self.salvaged.offer(&mut self.parked, &mut self.sync, &mut lend!(ops, self, now));
         }
+        // The next write needs the schemas and the conflicts that follow from this one.
         self.emit_changes(now);
+        if self.is_writing_together {
+            return;
+        }
         self.indexes.index_if_due(&mut lend!(indexes, self));
         if self.group.is_due(&self.config.limits, now) {
             lend!(ops, self, now).seal_group(None);
@@ -301,7 +310,9 @@ impl Replica {
         if now.mono_us >= self.collect_due_us || self.config.hooks.rare() {
             self.collect_due_us = now.mono_us + self.config.limits.collect_ms * 1_000;
             self.membership.update_clocks(&lend!(members, self, now));
-            removal::collect(self.disk.durable(), &mut lend!(ops, self, now));
+            self.collector.start(self.disk.durable(), &mut lend!(ops, self, now));
+        } else if self.collector.has_work(&self.state) {
+            self.collector.step(&mut lend!(ops, self, now));
         }
         self.detect(now, Conflicts::detect_in_waiting);
         self.indexes.index_backlog(&mut lend!(indexes, self));
@@ -313,8 +324,12 @@ impl Replica {
     }
 
     fn schedule(&mut self, now: Now) {
-        let has_work =
-            self.conflicts.is_behind() || self.indexes.has_backlog(&self.config.hooks) || self.fences.has_released();
+        let has_work = self.conflicts.is_behind()
+            || self.indexes.has_backlog(&self.config.hooks)
+            || self.fences.has_released()
+            || self.sync.has_work()
+            || self.cuts.is_searching()
+            || self.collector.has_work(&self.state);
         let votes_us = if has_work { 0 } else { self.votes.due_us(&self.conflicts, self.membership()) };
         let conflicts_us = votes_us.min(self.conflicts.across_due_us());
         let timers_us = self.heartbeat_due_us.min(self.collect_due_us).min(self.consensus.due_us());

@@ -9,7 +9,7 @@ use crate::engine::checkpoint::{CheckpointError, Mark, Seen};
 use crate::engine::consensus::Registers;
 use crate::engine::message::Message;
 use crate::engine::past::ClockReports;
-use crate::engine::{Mutant, Now, Replica, checkpoint};
+use crate::engine::{Deferred, Mutant, Now, Replica, checkpoint};
 use crate::history::archive::{Flaw, Live, Snapshot, Surroundings};
 use crate::history::audit::Imported;
 
@@ -71,9 +71,10 @@ impl Replica {
     }
 
     /// The present state, as a base of the archive.
-    pub fn base_snapshot(&self) -> Snapshot {
+    pub fn base_snapshot(&self) -> Deferred<Snapshot> {
         let live = Live { clock: self.state.clock.clone(), ..self.live() };
-        Snapshot { live, documents: self.state.snapshot(), latest: self.state.latest }
+        let (documents, latest) = (self.state.snapshot(), self.state.latest);
+        Deferred::new(move || Snapshot { live, documents: documents.finish(), latest })
     }
 
     /// Sends a message of the archive. Does nothing without an established link to the peer.
@@ -99,7 +100,7 @@ impl Replica {
         since: Option<&Mark>,
         registers: Option<Arc<Registers>>,
         now: Now,
-    ) -> Result<checkpoint::Snapshot, CheckpointError> {
+    ) -> Result<Deferred<checkpoint::Snapshot>, CheckpointError> {
         checkpoint::Snapshot::take(since, registers, self.consensus.token_max(), &mut lend!(ops, self, now))
     }
 }

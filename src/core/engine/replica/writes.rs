@@ -42,6 +42,16 @@ impl Replica {
         self.commit_all(writes, ops, awaited, now)
     }
 
+    /// Runs `write`, which makes several transactions. Each sees the earlier ones, and each can fail alone. No commit
+    /// starts between them, so they share the next one.
+    pub fn write_together<R>(&mut self, now: Now, write: impl FnOnce(&mut Self) -> R) -> R {
+        self.is_writing_together = true;
+        let result = write(self);
+        self.is_writing_together = false;
+        self.settle(now);
+        result
+    }
+
     fn commit_all(
         &mut self,
         writes: &[(Address, Write)],
@@ -59,7 +69,7 @@ impl Replica {
     }
 
     /// Copies the documents at these addresses, so that writes can be planned on the copies.
-    pub fn write_snapshot<'a>(&self, addresses: impl Iterator<Item = &'a Address> + Clone) -> WriteSnapshot {
+    pub fn write_snapshot<'a>(&self, addresses: impl Iterator<Item = &'a Address>) -> WriteSnapshot {
         self.writes.snapshot(addresses, self.own.slot, self.documents(), &self.membership)
     }
 

@@ -93,12 +93,13 @@ impl State {
     }
 
     fn note_kind_relation(&mut self, at: u32, field: &str, key: Option<&str>) {
-        let stored = &mut self.stored[at as usize];
+        let stored = &self.stored[at as usize];
         let kind_relation = kind_relation(&stored.document, field, key, &self.replica_table);
-        stored.conflict.mixed |= kind_relation != KindRelation::None;
-        if !stored.conflict.mixed {
+        if !stored.conflict.mixed && kind_relation == KindRelation::None {
             return;
         }
+        let stored = &mut self.stored[at as usize];
+        stored.conflict.mixed = true;
         let register = path::join(field, key).into_owned();
         let name = stored.name.clone();
         let had = self.mixed.get(&name).is_some_and(|registers| registers.contains(register.as_str()));
@@ -161,9 +162,10 @@ impl State {
 
     /// Notes that a cell of the document changed, so its last check is outdated.
     pub(super) fn queue_for_detection(&mut self, at: u32) {
-        let stored = &mut self.stored[at as usize];
-        let conflict = &mut stored.conflict;
-        if (conflict.contested > 0 || conflict.checked) && !std::mem::replace(&mut conflict.stale, true) {
+        let conflict = self.stored[at as usize].conflict;
+        if (conflict.contested > 0 || conflict.checked) && !conflict.stale {
+            let stored = &mut self.stored[at as usize];
+            stored.conflict.stale = true;
             self.to_check.push(stored.name.clone());
         }
     }

@@ -8,10 +8,13 @@
 //! Nothing here decides if an op may be applied. See [`live`](super::gossip::live) and [`pull`](super::sync::pull).
 
 mod conflicts;
+mod floor;
 mod join;
 mod leftovers;
 mod numbers;
 mod rows;
+mod snapshot;
+mod table;
 mod visibility;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,16 +22,16 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use conflicts::ConflictState;
-use hashbrown::HashTable;
 use join::paired;
 use leftovers::Leftovers;
+use table::{Names, Table};
 
 use super::checkpoint::ChangeLog;
 use super::disk::journal::{Change, Journal};
 use super::disk::rows::{DirtyRows, PortableBatch};
 use super::fingerprint::{self, Fingerprint, Shards};
 use super::hooks::{Hooks, Mutant};
-use super::index::DotIndex;
+use super::index::{DotIndex, Walk};
 use super::message::Digests;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::{Batch, OpRef};
@@ -42,6 +45,7 @@ use crate::document::{CellRef, Document, EntryRef};
 pub(super) use conflicts::NewSibling;
 pub use join::{StagedCell, StagedEntry};
 pub use leftovers::Deleted;
+pub(super) use snapshot::{Listing, Named};
 
 /// The memory of a document without its cells and its name. Its reference counts take 32 bytes, the maps of names about
 /// 56, and the index of dots 12.
@@ -49,7 +53,7 @@ const DOCUMENT_BYTES: usize = size_of::<Stored>() + 100;
 /// The list of added dots keeps this capacity. A start or a catch-up can add millions.
 const ADDED_KEPT: usize = 1_024;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Stored {
     pub name: Arc<str>,
     hash: u64,
@@ -85,15 +89,17 @@ pub struct State {
     pub floor: Clock,
     /// The latest stamp of all ops that the clock covers, including replaced ones.
     pub(super) latest: HybridTime,
-    stored: Vec<Stored>,
+    stored: Table,
     free: Vec<u32>,
-    by_name: HashTable<u32>,
+    by_name: Names,
     /// The names of all documents except those in `deleted`.
     ordered: BTreeMap<Arc<str>, u32>,
     /// The names of the deleted and the expired documents. While a member is away, they can far outnumber the others.
     /// So they have their own map, which readers never visit.
     deleted: BTreeMap<Arc<str>, u32>,
     index: DotIndex,
+    /// The dot of each removal record, with the number of its document.
+    removals: BTreeMap<Dot, u32>,
     fingerprint: Fingerprint,
     /// A sum like `fingerprint`, but over the removal records. Nodes with the same data may have different sums. On one
     /// node, the sums in memory and on disk must be equal.
@@ -250,73 +256,22 @@ impl State {
         self.index.documents_between(low, high)
     }
 
-    /// The shards of documents that may hold a dot above `clock`.
-    pub fn shards_above(&self, clock: &Clock) -> Shards {
-        let documents = self.index.documents_between(clock, &self.clock);
-        documents.into_iter().map(|at| fingerprint::shard_of(self.stored[at as usize].hash)).collect()
+    /// Like [`State::documents_between`], but for work in slices.
+    pub(super) fn walk(&self, low: &Clock, high: &Clock) -> Walk {
+        self.index.walk(low, high)
+    }
+
+    /// The shards of documents that may hold a dot above `clock`. Returns all shards if the answer would take more than
+    /// `most` visits.
+    pub fn shards_above(&self, clock: &Clock, most: usize) -> Shards {
+        let mut walk = self.index.walk(clock, &self.clock);
+        let shards = walk.by_ref().take(most).map(|at| fingerprint::shard_of(self.stored[at as usize].hash)).collect();
+        if walk.next().is_none() { shards } else { (0..fingerprint::SHARDS).collect() }
     }
 
     /// Four bytes of the digest of each shard. They are enough to notice that two shards differ.
     pub fn shard_digests(&self) -> Vec<u32> {
         (0..fingerprint::SHARDS).map(|shard| self.fingerprint.shard(shard) as u32).collect()
-    }
-
-    /// Raises the floor to cover `stable` and drops the removal records that the new floor covers.
-    pub fn raise_floor(&mut self, stable: &Clock) {
-        if self.floor.covers_all(stable) {
-            return;
-        }
-        let documents = self.index.documents_between(&self.floor, stable);
-        self.journal.push(&Change::Floor(stable.above(&self.floor).collect()));
-        self.floor.join(stable);
-        let floor = self.floor.clone();
-        let (changed_before, touched) = (self.changed.len(), self.touched.take());
-        let unsifted_before = self.leftovers.unsifted.len();
-        for at in documents {
-            let document = self.stored[at as usize].document.clone();
-            for cell in document.cells() {
-                let forgotten = |entry: &EntryRef<'_>| entry.value.is_none() && floor.covers(entry.dot);
-                if cell.entries().any(|entry| forgotten(&entry)) {
-                    self.edit_cell(at, cell.key, |_, packed| {
-                        cell.entries().filter(|entry| !forgotten(entry)).for_each(|entry| entry.encode_into(packed));
-                    });
-                }
-            }
-            self.release_if_empty(at);
-        }
-        // Dropping removal records changes nothing that a reader could see.
-        self.changed.truncate(changed_before);
-        self.leftovers.unsifted.truncate(unsifted_before);
-        self.touched = touched;
-    }
-
-    /// The documents that may hold a dot above `clock`, sorted by name. The snapshot shares their memory with this
-    /// state (copy-on-write).
-    pub fn snapshot_above(&self, clock: &Clock) -> Vec<(Arc<str>, Document)> {
-        let mut documents = self.index.documents_between(clock, &self.clock);
-        documents.sort_by(|a, b| self.stored[*a as usize].name.cmp(&self.stored[*b as usize].name));
-        let share = |at: u32| (self.stored[at as usize].name.clone(), self.stored[at as usize].document.clone());
-        documents.into_iter().map(share).collect()
-    }
-
-    /// Every document, in order of names.
-    pub fn snapshot(&self) -> Vec<(Arc<str>, Document)> {
-        self.names_from(Bound::Unbounded).map(|(name, document)| (name.clone(), document.clone())).collect()
-    }
-
-    /// The documents that changed after a position of the change log, sorted. `None` if some of them are forgotten.
-    pub(super) fn changed_after(&self, position: u64) -> Option<Vec<&Arc<str>>> {
-        let mut names: Vec<_> = match self.change_log.since(position) {
-            Some(names) => names.collect(),
-            None => {
-                let all = self.ordered.iter().chain(&self.deleted);
-                let changed = all.filter(|(_, at)| self.stored[**at as usize].listed > position);
-                changed.map(|(name, _)| name).chain(self.change_log.gone_since(position)?).collect()
-            }
-        };
-        names.sort();
-        names.dedup();
-        Some(names)
     }
 
     /// The document with the number `at`, and its name.
@@ -435,10 +390,11 @@ impl State {
         } else {
             self.counts.entries -= 1;
             self.counts.removal_records -= records;
-            self.index.forget(entry.dot);
+            self.index.forget(entry.dot, at);
         }
         if entry.value.is_none() {
             self.records = self.records.wrapping_add(hash);
+            _ = if is_new { self.removals.insert(entry.dot, at) } else { self.removals.remove(&entry.dot) };
         } else if is_new || !self.hooks.planted(Mutant::DigestForgetsRemoves) {
             self.fingerprint.add(self.stored[at as usize].hash, hash);
         }
@@ -458,29 +414,13 @@ impl State {
         }
         for (dot, at) in added.drain(..) {
             self.index.push(dot, at);
-            if self.index.wants_compaction(dot.slot()) {
-                self.compact_index(dot.slot());
-            }
         }
         added.shrink_to(ADDED_KEPT);
         self.added = added;
     }
 
-    fn compact_index(&mut self, slot: Slot) {
-        let mut live = Vec::with_capacity(self.index.live(slot));
-        for at in self.index.documents_of(slot) {
-            let entries = self.stored[at as usize].document.cells().flat_map(|cell| cell.entries());
-            live.extend(entries.filter(|entry| entry.dot.slot() == slot).map(|entry| (entry.dot.seq(), at)));
-        }
-        // The cells may contain dots that are not in the index yet. Leave them out, because they are added later.
-        let pushed = self.index.last(slot);
-        live.retain(|(seq, _)| *seq <= pushed);
-        self.index.compact(slot, live);
-    }
-
     pub(super) fn find(&self, name: &str) -> Option<u32> {
-        let hash = fingerprint::document_hash(name);
-        self.by_name.find(hash, |at| &*self.stored[*at as usize].name == name).copied()
+        self.by_name.find(fingerprint::document_hash(name), name, &self.stored)
     }
 
     pub(super) fn find_or_create(&mut self, name: &str) -> u32 {
@@ -488,24 +428,9 @@ impl State {
             return at;
         }
         let (name, hash): (Arc<str>, _) = (name.into(), fingerprint::document_hash(name));
-        let (document, conflict) = (Document::default(), ConflictState::default());
-        let stored = Stored {
-            name: name.clone(),
-            hash,
-            document,
-            visible: false,
-            is_deleted: false,
-            is_expiring: false,
-            conflict,
-            listed: 0,
-        };
-        let at = self.free.pop().unwrap_or(self.stored.len() as u32);
-        match self.stored.get_mut(at as usize) {
-            Some(free) => *free = stored,
-            None => self.stored.push(stored),
-        }
-        let hashes = |at: &u32| self.stored[*at as usize].hash;
-        self.by_name.insert_unique(hash, at, hashes);
+        let at = self.free.pop().unwrap_or_else(|| self.stored.grow());
+        self.stored[at as usize] = Stored { name: name.clone(), hash, ..Stored::default() };
+        self.by_name.insert(at, &self.stored);
         self.content_bytes += name.len();
         self.ordered.insert(name, at);
         at
@@ -517,8 +442,7 @@ impl State {
         if !stored.document.is_empty() {
             return;
         }
-        if let Ok(found) = self.by_name.find_entry(stored.hash, |other| *other == at) {
-            found.remove();
+        if self.by_name.remove(at, stored.hash) {
             self.change_log.note_gone(&stored.name, stored.listed);
             self.deleted.remove(&stored.name).or_else(|| self.ordered.remove(&stored.name));
             self.content_bytes -= stored.name.len();

@@ -46,10 +46,10 @@ impl State {
     }
 
     pub(super) fn note_visibility(&mut self, at: u32, key: &[u8]) {
-        let stored = &mut self.stored[at as usize];
-        if !stored.is_expiring && key != EXISTENCE_KEY && key != MARK_KEY {
+        if !self.stored[at as usize].is_expiring && key != EXISTENCE_KEY && key != MARK_KEY {
             return;
         }
+        let stored = &mut self.stored[at as usize];
         let (visible, has_mark) = (exists(&stored.document), marks(&stored.document).next().is_some());
         if has_mark {
             self.marked.insert(stored.name.clone());

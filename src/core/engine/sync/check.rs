@@ -256,5 +256,6 @@ fn touched_above(meet: &Clock, cx: &Context<'_>) -> Shards {
     if cx.config.planted(Mutant::TouchedCompared) {
         return Shards::none();
     }
-    cx.state.shards_above(meet)
+    // A visit reads only a hash here. At this limit, hardly a shard is left to compare.
+    cx.state.shards_above(meet, cx.config.limits.visited_at_once.saturating_mul(4))
 }

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::clock::{Clock, Dot};
 use crate::document::{CellRef, Document, EntryRef};
 use crate::engine::fingerprint::{self, Shards};
-use crate::engine::state::{StagedCell, State};
+use crate::engine::state::{Named, StagedCell, State};
 
 /// Selects the entries to compare. The clock `meet` must cover them. If `shards` is set, they must be in these shards.
 #[derive(Clone, Debug)]
@@ -52,6 +52,10 @@ impl Scope {
         self.shards.as_ref().is_none_or(|shards| shards.contains(fingerprint::shard_of(document_hash)))
     }
 
+    pub(super) fn holds_document(&self, name: &str) -> bool {
+        self.shards.is_none() || self.holds(fingerprint::document_hash(name))
+    }
+
     /// Returns true if the comparison includes the removal record with this dot.
     fn holds_record(&self, dot: Dot) -> bool {
         self.records_above.as_ref().is_some_and(|floor| !floor.covers(dot))
@@ -64,12 +68,6 @@ impl Scope {
 }
 
 impl State {
-    /// Returns copies of the documents in the scope's shards. A copy shares memory with its original until one of them
-    /// changes.
-    pub(in crate::engine) fn snapshot_in(&self, scope: &Scope) -> Vec<(Arc<str>, Document)> {
-        self.snapshot().into_iter().filter(|(name, _)| scope.holds(fingerprint::document_hash(name))).collect()
-    }
-
     /// Calls `each` for every entry in the scope, with its salted hash.
     pub(in crate::engine) fn each_item<'a>(
         &self,
@@ -96,10 +94,11 @@ impl State {
         }
     }
 
-    /// The hashes of all entries in the scope.
-    pub(in crate::engine) fn items(&self, scope: &Scope) -> Vec<u64> {
+    /// The hashes of the entries of these documents that are in the scope.
+    pub(in crate::engine) fn items(&self, documents: &[Named], scope: &Scope) -> Vec<u64> {
         let mut items = Vec::new();
-        self.each_item(self.names_from(std::ops::Bound::Unbounded), scope, |_, _, _, item| items.push(item));
+        let documents = documents.iter().map(|(name, document)| (name, document));
+        self.each_item(documents, scope, |_, _, _, item| items.push(item));
         items
     }
 

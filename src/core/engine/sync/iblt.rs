@@ -15,10 +15,13 @@ use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::engine::work::{Budget, count_visits};
 
 /// The first block has `BLOCK_MIN` symbols. No block has more than `BLOCK_MAX` symbols.
 const BLOCK_MIN: usize = 4;
 const BLOCK_MAX: usize = 4096;
+/// To add this many items to a block takes about as long as to visit a document.
+const ITEMS_PER_COST: usize = 8;
 
 /// The maximum number of symbols in one comparison. Together they take 3.6 MB, and can reveal a difference of 190,000
 /// items.
@@ -83,22 +86,36 @@ fn check_of(item: u64) -> u32 {
 /// Makes the symbols of a set, block by block.
 #[derive(Clone, Debug, Default)]
 pub struct Encoder {
-    items: Vec<(u64, SymbolMapping)>,
+    /// The items, in the groups in which they were added.
+    groups: Vec<Vec<(u64, SymbolMapping)>>,
+    len: usize,
     made: usize,
+    /// The next block, and the number of groups that it contains so far.
+    begun: (Vec<Symbol>, usize),
 }
 
 impl Encoder {
     pub fn new(items: impl IntoIterator<Item = u64>) -> Self {
-        Self { items: items.into_iter().map(|item| (item, SymbolMapping::of(item))).collect(), made: 0 }
+        let mut encoder = Self::default();
+        encoder.add(items);
+        encoder
+    }
+
+    /// Adds a group of items. Add all groups before the first block.
+    pub(super) fn add(&mut self, items: impl IntoIterator<Item = u64>) {
+        let group = Vec::from_iter(items.into_iter().map(|item| (item, SymbolMapping::of(item))));
+        count_visits(group.len());
+        self.len += group.len();
+        self.groups.push(group);
     }
 
     /// The number of items in the set.
     pub fn len(&self) -> usize {
-        self.items.len()
+        self.len
     }
 
     pub fn is_empty(&self) -> bool {
-        self.items.is_empty()
+        self.len == 0
     }
 
     /// The number of symbols made so far.
@@ -106,18 +123,32 @@ impl Encoder {
         self.made
     }
 
+    /// Does a slice of the work of the next [`Encoder::block`], which must have the same `count`. Returns true if no
+    /// work is left.
+    pub(super) fn prepare(&mut self, count: usize, budget: &mut Budget) -> bool {
+        let (start, end, (symbols, done)) = (self.made as u64, (self.made + count) as u64, &mut self.begun);
+        symbols.resize(count, Symbol::default());
+        while budget.is_left()
+            && let Some(group) = self.groups.get_mut(*done)
+        {
+            count_visits(group.len());
+            budget.spend(group.len().div_ceil(ITEMS_PER_COST));
+            for (item, mapping) in group {
+                while mapping.next < end {
+                    symbols[(mapping.next - start) as usize].fold(*item, check_of(*item), 1);
+                    mapping.step();
+                }
+            }
+            *done += 1;
+        }
+        *done == self.groups.len()
+    }
+
     /// Returns the next `count` symbols. Each call goes through all items, so prefer a few large blocks.
     pub fn block(&mut self, count: usize) -> Vec<Symbol> {
-        let (start, end) = (self.made as u64, (self.made + count) as u64);
-        let mut symbols = vec![Symbol::default(); count];
-        for (item, mapping) in &mut self.items {
-            while mapping.next < end {
-                symbols[(mapping.next - start) as usize].fold(*item, check_of(*item), 1);
-                mapping.step();
-            }
-        }
+        self.prepare(count, &mut Budget::unlimited());
         self.made += count;
-        symbols
+        std::mem::take(&mut self.begun).0
     }
 }
 
@@ -133,7 +164,8 @@ pub struct Difference {
 /// Receives the other side's symbols until the difference is known.
 #[derive(Debug)]
 pub struct Decoder {
-    own: Encoder,
+    /// The items of this side.
+    pub(super) own: Encoder,
     symbols: Vec<Symbol>,
     /// The items of the difference that were found so far. Each item maps to its side and its next symbol. The side is
     /// 1 if the sender has the item, and -1 if this side has it.

@@ -17,6 +17,7 @@ use super::compare::Scope;
 use super::iblt::Decoder;
 use super::pace::Arrived;
 use super::puller::Puller;
+use super::reconcile::Reconciliation;
 use super::staged::Staged;
 use crate::clock::{Clock, Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::PeerSlots;
@@ -73,7 +74,7 @@ pub(in crate::engine) struct Pull {
 pub(in crate::engine) enum Phase {
     Asked,
     /// The two states are compared.
-    Reconciling(Decoder),
+    Reconciling(Reconciliation),
     /// The kept cells are compared with the snapshot. The decoder is built when the first symbols arrive.
     Reusing(Option<Decoder>),
     Receiving(Arrived),
@@ -232,9 +233,10 @@ impl Puller {
         }
         let Some(pull) = &mut self.current else { return };
         match &pull.compared {
-            Some((scope, _)) => pull.phase = Phase::Reconciling(Decoder::new(cx.state.items(scope))),
+            Some(_) => pull.phase = Phase::Reconciling(Reconciliation::new(cx.state)),
             None => pull.expect_cells(cx.now),
         }
+        self.reconcile(cx);
     }
 
     pub(super) fn on_sync_chunk(

@@ -203,8 +203,8 @@ impl Puller {
             cx.out.tally.pulls_broken += 1;
             cx.send(pull.peer, &Message::SyncCancel { session: pull.session });
         }
-        if let (Aim::CatchUp, Phase::Reconciling(decoder)) = (&pull.aim, &pull.phase) {
-            self.lost_symbols += decoder.taken();
+        if let (Aim::CatchUp, Phase::Reconciling(own)) = (&pull.aim, &pull.phase) {
+            self.lost_symbols += own.decoder.taken();
         }
         if pull.aim == Aim::CatchUp && !cx.config.planted(Mutant::ProgressDropped) {
             self.kept.offer(pull.staged.merge(pull.reused), cx.now);

@@ -5,7 +5,7 @@
 //! [`check`](super::check) decides whether the repair also drops the entries that only this side has.
 
 use super::compare::{Repair, Repaired};
-use super::iblt::{self, Decoder, Difference};
+use super::iblt::{self, Decoder, Difference, Symbol};
 use super::pull::{Aim, Finished, Phase, Pull};
 use super::puller::Puller;
 use crate::clock::NodeId;
@@ -14,9 +14,34 @@ use crate::engine::Incident;
 use crate::engine::context::Context;
 use crate::engine::disk::journal::Change;
 use crate::engine::message::{Compared, Message, WANTED_MAX};
+use crate::engine::state::{Listing, State};
+use crate::engine::work::{Budget, cost_of};
 
 /// A loss of fewer symbols says little about the link. They have 13 KB.
 const LOST_SYMBOLS_MIN: usize = 1_024;
+
+/// The entries of this side. They are hashed in slices, and each block of the peer needs another pass over the hashes.
+#[derive(Debug)]
+pub(in crate::engine) struct Reconciliation {
+    /// The documents that are not hashed yet.
+    listing: Listing,
+    pub decoder: Decoder,
+    waiting: Option<Block>,
+}
+
+/// Symbols of the peer.
+#[derive(Debug)]
+struct Block {
+    symbols: Vec<Symbol>,
+    /// If these symbols do not show the difference, the comparison ends.
+    is_last: bool,
+}
+
+impl Reconciliation {
+    pub fn new(state: &State) -> Self {
+        Self { listing: state.list_all(), decoder: Decoder::new([]), waiting: None }
+    }
+}
 
 impl Puller {
     pub(super) fn on_sync_symbols(
@@ -34,7 +59,7 @@ impl Puller {
         let Some(pull) = self.pull_mut(peer, session) else { return Ok(()) };
         let gives_up = is_too_costly && pull.aim == Aim::CatchUp;
         match (&pull.phase, of) {
-            (Phase::Reconciling(decoder), Compared::States) if decoder.taken() == start => {}
+            (Phase::Reconciling(own), Compared::States) if own.decoder.taken() == start && own.waiting.is_none() => {}
             (Phase::Reusing(decoder), Compared::Kept) if decoder.as_ref().map_or(0, Decoder::taken) == start => {}
             _ => return Ok(()),
         }
@@ -44,17 +69,45 @@ impl Puller {
         if block.len() < iblt::next_block(start) {
             return Err(DecodeError::Bounds("the symbols of a block"));
         }
-        let Phase::Reconciling(decoder) = &mut pull.phase else {
+        let Phase::Reconciling(own) = &mut pull.phase else {
             self.compare_kept(&block, items, cx);
             return Ok(());
         };
-        let have = start + block.len();
-        match decoder.take(&block) {
-            Ok(Some(difference)) => self.on_difference(peer, session, difference, cx),
-            Ok(None) if !gives_up && iblt::next_block(have) > 0 => cx.send(peer, &Message::SyncMore { session, have }),
+        let is_last = gives_up || iblt::next_block(start + block.len()) == 0;
+        own.waiting = Some(Block { symbols: block, is_last });
+        self.reconcile(cx);
+        Ok(())
+    }
+
+    /// True if [`Puller::reconcile`] has work to do.
+    pub(super) fn is_reconciling(&self) -> bool {
+        let Some(Pull { phase: Phase::Reconciling(own), link: Some(_), .. }) = &self.current else { return false };
+        !own.listing.is_done() || own.waiting.is_some()
+    }
+
+    /// Does one slice of the comparison. Answers the peer when its symbols are decoded.
+    pub(super) fn reconcile(&mut self, cx: &mut Context<'_>) {
+        let Some(pull) = &mut self.current else { return };
+        let (Phase::Reconciling(own), Some((scope, _))) = (&mut pull.phase, &pull.compared) else { return };
+        // This work is not the fault of the peer.
+        pull.touched_ms = cx.now.mono_ms();
+        let (peer, session, budget) = (pull.peer, pull.session, &mut Budget::of_step(&cx.config.limits));
+        while !own.listing.is_done() {
+            if !budget.is_left() {
+                return;
+            }
+            let mut documents = own.listing.next_group(budget);
+            documents.retain(|(name, _)| scope.holds_document(name));
+            budget.spend(documents.iter().map(|(_, document)| cost_of(document)).sum());
+            own.decoder.own.add(cx.state.items(&documents, scope));
+        }
+        let is_ready = |block: &mut Block| own.decoder.own.prepare(block.symbols.len(), budget);
+        let Some(Block { symbols, is_last }) = own.waiting.take_if(is_ready) else { return };
+        match (own.decoder.take(&symbols), own.decoder.taken()) {
+            (Ok(Some(difference)), _) => self.on_difference(peer, session, difference, cx),
+            (Ok(None), have) if !is_last => cx.send(peer, &Message::SyncMore { session, have }),
             _ => self.on_no_difference(peer, session, cx),
         }
-        Ok(())
     }
 
     fn on_difference(&mut self, peer: NodeId, session: u64, difference: Difference, cx: &mut Context<'_>) {

@@ -8,11 +8,13 @@ use super::chunk::CellName;
 use super::compare::Scope;
 use super::iblt::{self, Encoder};
 use super::pace::ChunkWindow;
-use super::source::{Chunk, Source};
+use super::source::{Chunk, Group, Items, Source};
 use crate::clock::{Clock, NodeId};
 use crate::document::codec::Writer;
 use crate::engine::context::Context;
 use crate::engine::message::{AskedClock, Compared, Goal, Message, Mode};
+use crate::engine::state::Listing;
+use crate::engine::work::Budget;
 use crate::engine::{Limits, Mutant, Now};
 
 /// The sessions that this node serves. There is at most one for each peer, and at most `Limits::serves` in total.
@@ -22,15 +24,19 @@ pub struct Server {
     /// For each peer, the start of its current rate limit period, and the number of comparisons since then. Peers
     /// without a recent comparison are not listed.
     compared: BTreeMap<NodeId, (u64, u32)>,
+    /// The rest of the snapshots of ended sessions. It is freed in slices.
+    dropped: Vec<Group>,
 }
 
 #[derive(Debug)]
 struct Serve {
     session: u64,
     source: Source,
+    /// The session sends nothing until this work is done.
+    work: Option<Work>,
     /// Set during a comparison. No cells are sent before it ends.
     comparing: Option<Comparing>,
-    /// The last cell that the receiver has kept, until these cells have been compared.
+    /// The last cell that the receiver has kept, until the comparison of these cells begins.
     kept_until: Option<CellName>,
     /// Chunks that the receiver has not acknowledged. The first of them has the number `acked`.
     unacked: VecDeque<Unacked>,
@@ -48,16 +54,35 @@ struct Unacked {
     sent_ms: u64,
 }
 
+/// Work that reads the whole snapshot, and so takes several steps.
+#[derive(Debug)]
+enum Work {
+    /// Moves the snapshot into the source.
+    List(Listing),
+    /// Hashes the items of the comparison.
+    Hash,
+    /// Makes the next block of symbols.
+    Encode,
+    /// Applies the result of a comparison. The set has the hashes that the receiver lacks.
+    Choose(Items, BTreeSet<u64>),
+}
+
 #[derive(Debug)]
 struct Comparing {
-    /// The entries of the two states to compare. `None`: the receiver's kept cells are compared.
-    scope: Option<Scope>,
+    items: Items,
     encoder: Encoder,
 }
 
 impl Comparing {
+    fn new(items: Items) -> Self {
+        Self { items, encoder: Encoder::default() }
+    }
+
     fn of(&self) -> Compared {
-        if self.scope.is_some() { Compared::States } else { Compared::Kept }
+        match self.items {
+            Items::Entries(_) => Compared::States,
+            Items::Kept { .. } => Compared::Kept,
+        }
     }
 }
 
@@ -97,7 +122,32 @@ impl Server {
 
     /// The receiver does not need the session any more.
     pub(super) fn cancel(&mut self, peer: NodeId, session: u64) {
-        self.serves.retain(|of, serve| (*of, serve.session) != (peer, session));
+        self.end_if(|of, serve| (*of, serve.session) == (peer, session));
+    }
+
+    fn end_if(&mut self, mut is_ended: impl FnMut(&NodeId, &Serve) -> bool) {
+        for (_, serve) in self.serves.extract_if(.., |peer, serve| is_ended(peer, serve)) {
+            // One group is freed now, so a small snapshot needs no tick.
+            self.dropped.extend(serve.source.into_groups().skip(1));
+        }
+    }
+
+    /// True if [`Server::work`] has work to do.
+    pub(super) fn has_work(&self) -> bool {
+        !self.dropped.is_empty() || self.serves.values().any(Serve::has_work)
+    }
+
+    /// Does one slice of the work of all sessions. One session after the other gets ready.
+    pub(super) fn work(&mut self, cx: &mut Context<'_>) {
+        let budget = &mut Budget::of_step(&cx.config.limits);
+        while budget.is_left()
+            && let Some(group) = self.dropped.pop()
+        {
+            budget.spend(group.cost());
+        }
+        for (peer, serve) in self.serves.iter_mut().filter(|(_, serve)| serve.has_work()) {
+            serve.advance(*peer, budget, cx);
+        }
     }
 
     /// Returns true if `peer` may have another comparison now.
@@ -110,8 +160,79 @@ impl Server {
 }
 
 impl Serve {
+    /// Without a link, the work waits until the receiver resumes the session.
+    fn has_work(&self) -> bool {
+        self.work.is_some() && self.unlinked_ms.is_none()
+    }
+
+    /// Like [`Serve::advance`], with the budget of a whole step.
+    fn step(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+        self.advance(peer, &mut Budget::of_step(&cx.config.limits), cx);
+    }
+
+    /// Works until the budget ends. When the work is done, sends the symbols or the chunks that are due.
+    fn advance(&mut self, peer: NodeId, budget: &mut Budget, cx: &mut Context<'_>) {
+        while budget.is_left()
+            && let Some(work) = self.work.take()
+        {
+            self.work = self.work_on(work, peer, budget, cx);
+        }
+        let limits = cx.config.limits;
+        while self.may_send(&limits) {
+            let chunk = self.source.next_chunk(self.window.chunk_bytes(&limits), &cx.state.replica_table);
+            self.finished = chunk.left_bytes == 0;
+            let index = self.acked + self.unacked.len() as u32;
+            self.unacked.push_back(Unacked { chunk: chunk.clone(), sent_ms: cx.now.mono_ms() });
+            cx.send(peer, &chunk.message(self.session, index));
+        }
+    }
+
+    /// Returns the work that is left.
+    fn work_on(&mut self, work: Work, peer: NodeId, budget: &mut Budget, cx: &mut Context<'_>) -> Option<Work> {
+        match work {
+            Work::List(mut listing) => {
+                let mut documents = listing.next_group(budget);
+                if let Some(Comparing { items: Items::Entries(scope), .. }) = &self.comparing {
+                    documents.retain(|(name, _)| scope.holds_document(name));
+                }
+                self.source.add(documents);
+                if listing.is_done() { self.begin_comparison() } else { Some(Work::List(listing)) }
+            }
+            Work::Hash => {
+                let Comparing { items, encoder } = self.comparing.as_mut()?;
+                Some(if self.source.hash(items, encoder, cx.state, budget) { Work::Encode } else { Work::Hash })
+            }
+            Work::Encode => {
+                let comparing = self.comparing.as_mut()?;
+                let (of, encoder) = (comparing.of(), &mut comparing.encoder);
+                let (start, items, mut w) = (encoder.made(), encoder.len(), Writer::new());
+                if !encoder.prepare(iblt::next_block(start), budget) {
+                    return Some(Work::Encode);
+                }
+                iblt::write_symbols(&mut w, &encoder.block(iblt::next_block(start)), start, items);
+                cx.send(peer, &Message::SyncSymbols { session: self.session, of, start, items, body: &w.bytes });
+                None
+            }
+            Work::Choose(items, wanted) => match self.source.choose(&items, &wanted, cx.state, budget) {
+                true => self.begin_comparison(),
+                false => Some(Work::Choose(items, wanted)),
+            },
+        }
+    }
+
+    /// Returns the first work of the next comparison. `None` if no comparison is left.
+    fn begin_comparison(&mut self) -> Option<Work> {
+        if self.comparing.is_none() {
+            let until = self.kept_until.take()?;
+            self.comparing = Some(Comparing::new(Items::Kept { session: self.session, until }));
+        }
+        self.source.begin_pass();
+        Some(Work::Hash)
+    }
+
     fn may_send(&self, limits: &Limits) -> bool {
         !self.finished
+            && self.work.is_none()
             && self.comparing.is_none()
             && self.unacked.len() < limits.chunks_unacked
             && self.unacked.iter().map(|sent| sent.chunk.body.len()).sum::<usize>() < self.window.bytes()
@@ -124,7 +245,7 @@ impl Server {
     fn drop_lost_comparisons(&mut self) {
         let comparing = self.serves.values().filter(|serve| serve.comparing.is_some()).count();
         if comparing >= COMPARISONS_MAX {
-            self.serves.retain(|_, serve| serve.comparing.is_none() || serve.unlinked_ms.is_none());
+            self.end_if(|_, serve| serve.comparing.is_some() && serve.unlinked_ms.is_some());
         }
     }
 
@@ -158,14 +279,9 @@ impl Server {
         meet.meet(&theirs);
         let records_above = repair.is_none().then(|| cx.state.floor.clone());
         let scope = Scope { salt: session, meet, records_above, shards: repair };
-        let documents = match mode {
-            Mode::Incremental => cx.state.snapshot_above(&theirs),
-            Mode::Complete => cx.state.snapshot(),
-            // The comparison decides which cells of this snapshot are sent.
-            Mode::Compare => cx.state.snapshot_in(&scope),
-        };
-        let comparing = (mode == Mode::Compare)
-            .then(|| Comparing { encoder: Encoder::new(cx.state.items(&scope)), scope: Some(scope) });
+        // A comparison decides later which cells of the snapshot are sent.
+        let listing = if mode == Mode::Incremental { cx.state.list_above(&theirs) } else { cx.state.list_all() };
+        let comparing = (mode == Mode::Compare).then(|| Comparing::new(Items::Entries(scope)));
         let start = Message::SyncStart {
             session,
             mode,
@@ -174,9 +290,10 @@ impl Server {
             latest: cx.state.latest,
         };
         cx.send(peer, &start);
-        let serve = Serve {
+        let mut serve = Serve {
             session,
-            source: Source::new(documents, theirs, mode != Mode::Incremental),
+            source: Source::new(theirs, mode != Mode::Incremental),
+            work: Some(Work::List(listing)),
             comparing,
             kept_until,
             unacked: VecDeque::new(),
@@ -186,19 +303,9 @@ impl Server {
             touched_ms: cx.now.mono_ms(),
             unlinked_ms: None,
         };
+        serve.step(peer, cx);
+        self.end_if(|other, _| *other == peer);
         self.serves.insert(peer, serve);
-        self.begin_phase(peer, cx);
-    }
-
-    /// Sends the first symbols of the next comparison. If no comparison is left, sends the first chunks.
-    fn begin_phase(&mut self, peer: NodeId, cx: &mut Context<'_>) {
-        let Some(serve) = self.serves.get_mut(&peer) else { return };
-        if let (None, Some(until)) = (&serve.comparing, &serve.kept_until) {
-            let encoder = Encoder::new(serve.source.items(cx.state, serve.session, until).map(|(item, ..)| item));
-            serve.comparing = Some(Comparing { scope: None, encoder });
-        }
-        self.send_symbols(peer, cx);
-        self.pump_chunks(peer, cx);
     }
 
     /// Chooses how to serve a peer that has the clock `theirs`. Returns `None` if the peer cannot be served now.
@@ -229,22 +336,11 @@ impl Server {
         Some(serve)
     }
 
-    /// Sends the next block of symbols, if a comparison with `peer` is running.
-    fn send_symbols(&mut self, peer: NodeId, cx: &mut Context<'_>) {
-        let Some(serve) = self.serves.get_mut(&peer) else { return };
-        let (session, Some(comparing)) = (serve.session, &mut serve.comparing) else { return };
-        let (of, encoder) = (comparing.of(), &mut comparing.encoder);
-        let (start, items) = (encoder.made(), encoder.len());
-        let block = encoder.block(iblt::next_block(start));
-        let mut w = Writer::new();
-        iblt::write_symbols(&mut w, &block, start, items);
-        cx.send(peer, &Message::SyncSymbols { session, of, start, items, body: &w.bytes });
-    }
-
     pub(super) fn on_sync_more(&mut self, peer: NodeId, session: u64, have: usize, cx: &mut Context<'_>) {
-        let Some(serve) = self.serve_mut(peer, session, cx.now) else { return };
+        let Some(serve) = self.serve_mut(peer, session, cx.now).filter(|serve| serve.work.is_none()) else { return };
         if serve.comparing.as_ref().is_some_and(|comparing| comparing.encoder.made() == have) {
-            self.send_symbols(peer, cx);
+            serve.work = Some(Work::Encode);
+            serve.step(peer, cx);
         }
     }
 
@@ -257,21 +353,21 @@ impl Server {
         wanted: &[u64],
         cx: &mut Context<'_>,
     ) {
-        let Some(serve) = self.serves.get_mut(&peer).filter(|serve| serve.session == session) else { return };
-        let Some(Comparing { scope, .. }) = serve.comparing.take_if(|comparing| comparing.of() == of) else { return };
+        let waits = |serve: &&mut Serve| serve.session == session && serve.work.is_none();
+        let Some(serve) = self.serves.get_mut(&peer).filter(waits) else { return };
+        let Some(Comparing { items, .. }) = serve.comparing.take_if(|comparing| comparing.of() == of) else { return };
         serve.touched_ms = cx.now.mono_ms();
-        let wanted: BTreeSet<u64> = wanted.iter().copied().collect();
-        match scope {
-            Some(scope) if scope.shards.is_some() => serve.source.choose_entries(cx.state, &scope, &wanted),
-            Some(_) if whole => {}
-            Some(_) => serve.source.choose_new(),
-            None => {
-                if let Some(until) = serve.kept_until.take().filter(|_| !whole) {
-                    serve.source.skip_kept(cx.state, session, until, &wanted);
-                }
-            }
-        }
-        self.begin_phase(peer, cx);
+        let is_repair = matches!(&items, Items::Entries(scope) if scope.shards.is_some());
+        serve.work = if whole && !is_repair {
+            serve.begin_comparison()
+        } else if is_repair || of == Compared::Kept {
+            serve.source.begin_choosing(&items);
+            Some(Work::Choose(items, wanted.iter().copied().collect()))
+        } else {
+            serve.source.begin_choosing_new();
+            Some(Work::Choose(items, BTreeSet::new()))
+        };
+        serve.step(peer, cx);
     }
 
     fn resume_serve(&mut self, peer: NodeId, session: u64, chunk: u32, cx: &mut Context<'_>) {
@@ -293,7 +389,7 @@ impl Server {
         for (Unacked { chunk, .. }, index) in again {
             cx.send(peer, &chunk.message(session, index));
         }
-        self.pump_chunks(peer, cx);
+        serve.step(peer, cx);
     }
 
     pub(super) fn on_sync_ack(&mut self, peer: NodeId, session: u64, next: u32, cx: &mut Context<'_>) {
@@ -308,7 +404,7 @@ impl Server {
         if serve.finished && serve.unacked.is_empty() {
             self.serves.remove(&peer);
         } else {
-            self.pump_chunks(peer, cx);
+            serve.step(peer, cx);
         }
     }
 
@@ -318,24 +414,16 @@ impl Server {
         }
     }
 
-    fn pump_chunks(&mut self, peer: NodeId, cx: &mut Context<'_>) {
-        let limits = cx.config.limits;
-        while let Some(serve) = self.serves.get_mut(&peer).filter(|serve| serve.may_send(&limits)) {
-            let chunk = serve.source.next_chunk(serve.window.chunk_bytes(&limits), &cx.state.replica_table);
-            serve.finished = chunk.left_bytes == 0;
-            let (session, index) = (serve.session, serve.acked + serve.unacked.len() as u32);
-            serve.unacked.push_back(Unacked { chunk: chunk.clone(), sent_ms: cx.now.mono_ms() });
-            cx.send(peer, &chunk.message(session, index));
-        }
-    }
-
     /// Ends sessions whose receiver was silent for too long.
     pub(super) fn expire_serves(&mut self, cx: &mut Context<'_>) {
         let resume_ms = cx.config.limits.session_resume_ms;
         let end_ms = |serve: &Serve| serve.unlinked_ms.map_or(serve.touched_ms + IDLE_MS_MAX, |ms| ms + resume_ms);
-        let ended: Vec<_> = self.serves.extract_if(.., |_, serve| cx.now.mono_ms() >= end_ms(serve)).collect();
-        for (peer, serve) in ended.into_iter().filter(|(_, serve)| serve.unlinked_ms.is_none()) {
-            cx.send(peer, &Message::SyncGone { session: serve.session });
-        }
+        self.end_if(|peer, serve| {
+            let is_ended = cx.now.mono_ms() >= end_ms(serve);
+            if is_ended && serve.unlinked_ms.is_none() {
+                cx.send(*peer, &Message::SyncGone { session: serve.session });
+            }
+            is_ended
+        });
     }
 }

@@ -1,20 +1,30 @@
 //! Reads the cells of a session from the sender's snapshot.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::cmp::Ordering;
+use std::collections::binary_heap::PeekMut;
+use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
 use super::chunk::{CellName, ChunkWriter};
 use super::compare::Scope;
+use super::iblt::Encoder;
 use super::large::LargeCell;
 use crate::clock::{Clock, ReplicaTable};
-use crate::document::{CellRef, Document};
+use crate::document::CellRef;
 use crate::engine::message::{Message, Piece};
-use crate::engine::state::State;
+use crate::engine::state::{Named, State};
+use crate::engine::work::{Budget, cost_of, count_visits};
 
 /// The part of a snapshot that is not sent yet. It shares its pages with the state, until a write changes them.
+///
+/// No step can sort or read a whole snapshot. So the documents are in sorted groups, and the chunks merge the groups. A
+/// *pass* visits one group after the other, in as many steps as it needs.
 #[derive(Debug)]
 pub(super) struct Source {
-    documents: VecDeque<(Arc<str>, Document)>,
+    /// The group with the first name is on top. No group is empty.
+    groups: BinaryHeap<Group>,
+    /// The groups that the current pass has not visited yet.
+    unvisited: Vec<Group>,
     /// The next chunk starts in the first document, at this key.
     from: Vec<u8>,
     /// The pieces of this cell come before the documents.
@@ -26,6 +36,51 @@ pub(super) struct Source {
     /// The size of the cells before `from`.
     begun_bytes: usize,
     sent_bytes: usize,
+}
+
+/// Documents in the order of their names.
+#[derive(Debug)]
+pub(super) struct Group(VecDeque<Named>);
+
+impl Group {
+    fn bytes(&self) -> usize {
+        self.0.iter().map(|(_, document)| document.bytes()).sum()
+    }
+
+    pub fn cost(&self) -> usize {
+        count_visits(self.0.len());
+        self.0.iter().map(|(_, document)| cost_of(document)).sum()
+    }
+}
+
+impl Ord for Group {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let [ours, theirs] = [self, other].map(|group| group.0.front().map(|(name, _)| name));
+        theirs.cmp(&ours)
+    }
+}
+
+impl PartialOrd for Group {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Group {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Group {}
+
+/// What a comparison compares.
+#[derive(Debug)]
+pub(super) enum Items {
+    /// The entries of the two states.
+    Entries(Scope),
+    /// The chosen cells up to the last one that the receiver has kept. Their hashes depend on the session.
+    Kept { session: u64, until: CellName },
 }
 
 /// Whole cells, or a piece of one cell.
@@ -63,76 +118,126 @@ impl Choice {
     fn has(&self, name: &Arc<str>, cell: CellRef<'_>) -> bool {
         match self.until.reaches(name, cell.key) {
             true => self.wanted.contains(&(name.clone(), cell.key.to_vec())),
-            false => self.is_all || cell.entries().any(|entry| !self.clock.covers(entry.dot)),
+            false => self.is_lacked(cell),
+        }
+    }
+
+    fn is_lacked(&self, cell: CellRef<'_>) -> bool {
+        self.is_all || cell.entries().any(|entry| !self.clock.covers(entry.dot))
+    }
+
+    /// Calls `each` with the document, the key and the hash of every item in the group.
+    fn each_item(&self, group: &Group, items: &Items, state: &State, mut each: impl FnMut(&Arc<str>, &[u8], u64)) {
+        let documents = group.0.iter().map(|(name, document)| (name, document));
+        match items {
+            Items::Entries(scope) => {
+                state.each_item(documents, scope, |name, cell, _, item| each(name, cell.key, item))
+            }
+            Items::Kept { session, until } => {
+                let cells = documents.flat_map(|(name, document)| document.cells().map(move |cell| (name, cell)));
+                let cells = cells.take_while(|(name, cell)| until.reaches(name, cell.key));
+                for (name, cell) in cells.filter(|(_, cell)| self.is_lacked(*cell)) {
+                    each(name, cell.key, state.cell_item((*session, &self.clock), name, cell.key, cell.entries()));
+                }
+            }
         }
     }
 }
 
 impl Source {
     /// `clock` is the receiver's clock. `is_all`: also send the cells that it covers.
-    pub fn new(documents: Vec<(Arc<str>, Document)>, clock: Clock, is_all: bool) -> Self {
+    pub fn new(clock: Clock, is_all: bool) -> Self {
         Self {
-            total_bytes: documents.iter().map(|(_, document)| document.bytes()).sum(),
-            documents: documents.into(),
+            groups: BinaryHeap::new(),
+            unvisited: Vec::new(),
             from: Vec::new(),
             large: None,
             choice: Choice { clock, is_all, until: CellName::default(), wanted: BTreeSet::new() },
+            total_bytes: 0,
             done_bytes: 0,
             begun_bytes: 0,
             sent_bytes: 0,
         }
     }
 
-    /// Leaves out the cells that the receiver's clock covers.
-    pub fn choose_new(&mut self) {
+    /// Adds documents of the snapshot, in any order.
+    pub fn add(&mut self, mut documents: Vec<Named>) {
+        documents.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        self.put(Group(documents.into()));
+    }
+
+    fn put(&mut self, group: Group) {
+        self.total_bytes += group.bytes();
+        self.groups.extend((!group.0.is_empty()).then_some(group));
+    }
+
+    /// The documents that were not sent.
+    pub fn into_groups(self) -> impl Iterator<Item = Group> {
+        self.groups.into_iter().chain(self.unvisited)
+    }
+
+    /// Begins a pass. Call [`Source::hash`] or [`Source::choose`] until it returns true.
+    pub fn begin_pass(&mut self) {
+        self.unvisited.extend(self.groups.drain());
+        self.total_bytes = 0;
+    }
+
+    /// Begins a pass that leaves out the cells that the receiver's clock covers.
+    pub fn begin_choosing_new(&mut self) {
         self.choice.is_all = false;
-        self.drop_unchosen();
+        self.begin_pass();
     }
 
-    /// Chooses the cells with the entries that a repair asks for.
-    pub fn choose_entries(&mut self, state: &State, scope: &Scope, items: &BTreeSet<u64>) {
-        let Some((last, document)) = self.documents.back() else { return };
-        let key = document.cells().last().map(|cell| cell.key.to_vec()).unwrap_or_default();
-        self.choice.until = CellName { document: last.to_string(), key };
-        state.each_item(
-            self.documents.iter().map(|(name, document)| (name, document)),
-            scope,
-            |name, cell, _, item| {
-                if items.contains(&item) {
-                    self.choice.wanted.insert((name.clone(), cell.key.to_vec()));
+    /// Begins a pass that keeps, of the cells with these items, only those that the receiver asks for.
+    pub fn begin_choosing(&mut self, items: &Items) {
+        match items {
+            Items::Kept { until, .. } => self.choice.until = until.clone(),
+            Items::Entries(_) => {
+                let last = self.groups.iter().filter_map(|group| group.0.back()).max_by_key(|(name, _)| name);
+                if let Some((name, document)) = last {
+                    let key = document.cells().last().map(|cell| cell.key.to_vec()).unwrap_or_default();
+                    self.choice.until = CellName { document: name.to_string(), key };
                 }
-            },
-        );
-        // The receiver lacks these entries although its clock covers them. Use an empty clock to send them in full.
-        self.choice.clock = Clock::new();
-        self.drop_unchosen();
+                // The receiver lacks these entries although its clock covers them. An empty clock sends them in full.
+                self.choice.clock = Clock::new();
+            }
+        }
+        self.begin_pass();
     }
 
-    /// The chosen cells up to `until`: the hash, the document and the key of each.
-    pub fn items<'a>(
-        &'a self,
-        state: &'a State,
-        session: u64,
-        until: &'a CellName,
-    ) -> impl Iterator<Item = (u64, &'a Arc<str>, &'a [u8])> {
-        let cells = self.documents.iter().flat_map(|(name, document)| document.cells().map(move |cell| (name, cell)));
-        let cells = cells.take_while(move |(name, cell)| until.reaches(name, cell.key));
-        cells.filter(move |(name, cell)| self.choice.has(name, *cell)).map(move |(name, cell)| {
-            (state.cell_item((session, &self.choice.clock), name, cell.key, cell.entries()), name, cell.key)
+    /// Continues a pass that adds all items to the encoder.
+    pub fn hash(&mut self, items: &Items, encoder: &mut Encoder, state: &State, budget: &mut Budget) -> bool {
+        self.visit(budget, |choice, group| {
+            let mut hashes = Vec::new();
+            choice.each_item(group, items, state, |_, _, item| hashes.push(item));
+            encoder.add(hashes);
         })
     }
 
-    /// Up to `until`, the receiver has kept all chosen cells, except those with the hashes in `lacked`.
-    pub fn skip_kept(&mut self, state: &State, session: u64, until: CellName, lacked: &BTreeSet<u64>) {
-        let wanted = self.items(state, session, &until).filter(|(item, ..)| lacked.contains(item)).take(lacked.len());
-        self.choice.wanted = wanted.map(|(_, name, key)| (name.clone(), key.to_vec())).collect();
-        self.choice.until = until;
-        self.drop_unchosen();
+    /// Continues a pass that drops the documents without a chosen cell. `wanted`: the hashes that the receiver lacks.
+    pub fn choose(&mut self, items: &Items, wanted: &BTreeSet<u64>, state: &State, budget: &mut Budget) -> bool {
+        self.visit(budget, |choice, group| {
+            let mut cells = Vec::new();
+            if !wanted.is_empty() {
+                choice.each_item(group, items, state, |name, key, item| {
+                    cells.extend(wanted.contains(&item).then(|| (name.clone(), key.to_vec())));
+                });
+            }
+            choice.wanted.extend(cells);
+            group.0.retain(|(name, document)| document.cells().any(|cell| choice.has(name, cell)));
+        })
     }
 
-    fn drop_unchosen(&mut self) {
-        self.documents.retain(|(name, document)| document.cells().any(|cell| self.choice.has(name, cell)));
-        self.total_bytes = self.documents.iter().map(|(_, document)| document.bytes()).sum();
+    /// Returns true if the pass has ended.
+    fn visit(&mut self, budget: &mut Budget, mut each: impl FnMut(&mut Choice, &mut Group)) -> bool {
+        while budget.is_left()
+            && let Some(mut group) = self.unvisited.pop()
+        {
+            budget.spend(group.cost());
+            each(&mut self.choice, &mut group);
+            self.put(group);
+        }
+        self.unvisited.is_empty()
     }
 
     /// See [`LargeCell::skip`].
@@ -150,7 +255,7 @@ impl Source {
         self.large.take_if(|large| large.left_bytes() == 0);
         let passed = self.done_bytes + self.begun_bytes;
         let left = self.total_bytes.saturating_sub(passed) as u128 * self.sent_bytes as u128 / passed.max(1) as u128;
-        let left = if self.documents.is_empty() { 0 } else { (left as u64).max(1) };
+        let left = if self.groups.is_empty() { 0 } else { (left as u64).max(1) };
         Chunk { body, piece, left_bytes: left + self.large.as_ref().map_or(0, LargeCell::left_bytes) as u64 }
     }
 
@@ -158,7 +263,8 @@ impl Source {
     fn next_cells(&mut self, chunk_bytes: usize, replicas: &ReplicaTable) -> Vec<u8> {
         let clock = &self.choice.clock;
         let mut chunk = ChunkWriter::new(clock);
-        'chunk: while let Some((name, document)) = self.documents.front() {
+        'chunk: while let Some(mut group) = self.groups.peek_mut() {
+            let (name, document) = &group.0[0];
             let from = std::mem::take(&mut self.from);
             for cell in document.cells_from(&from) {
                 if chunk.writer.bytes.len() >= chunk_bytes || self.large.is_some() {
@@ -176,7 +282,12 @@ impl Source {
                 }
             }
             (self.done_bytes, self.begun_bytes) = (self.done_bytes + document.bytes(), 0);
-            self.documents.pop_front();
+            count_visits(1);
+            if group.0.len() > 1 {
+                group.0.pop_front();
+            } else {
+                PeekMut::pop(group);
+            }
         }
         self.sent_bytes += chunk.writer.bytes.len() + self.large.as_ref().map_or(0, LargeCell::left_bytes);
         chunk.writer.bytes

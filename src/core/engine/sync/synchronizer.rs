@@ -134,7 +134,16 @@ impl Synchronizer {
         self.puller.suspend_pull(peer, cx);
     }
 
+    /// True if work waits for the next tick.
+    pub(in crate::engine) fn has_work(&self) -> bool {
+        self.server.has_work() || self.puller.is_reconciling()
+    }
+
     pub(in crate::engine) fn on_tick(&mut self, cx: &mut Context<'_>) {
+        if self.puller.is_reconciling() {
+            self.puller.reconcile(cx);
+        }
+        self.server.work(cx);
         self.puller.check_pulls(cx);
         self.server.expire_serves(cx);
         self.checker.check_if_due(&mut self.puller, cx);

@@ -110,17 +110,19 @@ impl KeyedRequest {
     /// Refuses the transaction with the record, unless the request is still new. Call this under the lock that applies
     /// `writes`. Then only one of several concurrent repeats is applied.
     pub fn check_new(&self, node: &DataNode, replica: &Replica, writes: &[DocumentWrite]) -> Result<(), WriteError> {
-        let has_record = writes.last().is_some_and(|write| write.address == self.address);
-        if !has_record || matches!(self.earlier(node, replica), Ok(None)) {
+        if !self.has_record(writes) || matches!(self.earlier(node, replica), Ok(None)) {
             return Ok(());
         }
         Err(WriteError::Busy { detail: "another attempt of this request came first".to_owned() })
     }
 
-    /// Notes the outcome of the transaction that contains [`KeyedRequest::record`].
-    pub fn on_outcome<T>(&self, outcome: Result<T, WriteError>) -> Result<T, WriteError> {
-        self.is_applied.fetch_or(outcome.is_ok(), Ordering::Relaxed);
-        outcome
+    /// Call this under the lock that has applied `writes`.
+    pub fn on_applied(&self, writes: &[DocumentWrite]) {
+        self.is_applied.fetch_or(self.has_record(writes), Ordering::Relaxed);
+    }
+
+    fn has_record(&self, writes: &[DocumentWrite]) -> bool {
+        writes.last().is_some_and(|write| write.address == self.address)
     }
 
     /// Reads the record of this request. The receipt names `durability`, and the caller must wait until that is true.

@@ -115,7 +115,7 @@ async fn a_gap_after_a_clock_that_was_ahead_blocks_only_the_documents_with_futur
     let node = start(dir.path()).await;
     // The upkeep closes the gap in this way, after 10 s.
     node.write(Vec::new(), Durability::Local).await.unwrap();
-    let snapshot = node.data().inner.replica.read().base_snapshot();
+    let snapshot = node.data().inner.replica.read().base_snapshot().finish();
     node.data().inner.effects.history.archive.add_base(snapshot, node.history().present().unwrap()).unwrap();
     let at = now(&node);
     put(&node, "c/other", json!({ "v": "mistake" })).await;

@@ -21,6 +21,7 @@ impl History {
     pub(crate) async fn begin(&self) {
         let (inner, archive) = (&self.node.inner, &self.node.inner.effects.history.archive);
         let Ok(snapshot) = inner.replica.read_intact().map(|replica| replica.base_snapshot()) else { return };
+        let snapshot = block_in_place(|| snapshot.finish());
         let at = snapshot.latest.min(HybridTime::end_of_ms(inner.now().wall_ms));
         let is_committed = || inner.replica.read().disk().durable().covers_all(&snapshot.live.clock);
         let _ = inner.wait_durable(is_committed, READ_WAIT).await;

@@ -1,18 +1,21 @@
 //! Checks, plans and applies a transaction. A small one is planned under the replica's lock. A large one is planned on
 //! copies of its documents, so that other requests do not wait.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::draft::Drafts;
 use folkmoot_core::document::{Address, Document, Edit, Field, PlanError, Write, collections};
-use folkmoot_core::engine::write::{Planned, Written};
+use folkmoot_core::engine::write::{self as engine, Planned, Written};
 use folkmoot_core::engine::{Awaited, Now, Replica};
 use folkmoot_fleet::vms::Vms;
+use rustc_hash::FxHashMap;
 
+use super::durability::awaited;
+use super::group::{self, Grouped};
 use super::{DocumentWrite, Durability, WriteBody, WriteError};
+use crate::SessionToken;
 use crate::data::DataNode;
 use crate::data::plan::{Before, Earlier, refuse_frozen, resolve};
 use crate::data::read::Copied;
@@ -20,7 +23,7 @@ use crate::runtime::shared::block_in_place;
 
 /// Writes above this size are planned without the replica's lock. The size includes everything that the write reads or
 /// replaces. Planning takes 1 to 5 ms for each 64 KiB.
-const QUICK_BYTES_MAX: usize = 64 << 10;
+pub(super) const QUICK_BYTES_MAX: usize = 64 << 10;
 /// If documents change while a write is planned, the write is planned again. For a write up to this size, the second
 /// attempt runs under the replica's lock.
 const LOCKED_BYTES_MAX: usize = 256 << 10;
@@ -35,19 +38,69 @@ const ESSENTIAL_BYTES_MAX: usize = 64 << 10;
 const LOCKED_OUT: &str = "this node has an old cluster key, so the key was rotated or the cluster was restored \
                           without it. Its writes might never reach the cluster";
 
-/// The result of applying a transaction. It names the ops that must become durable.
+/// The writes of one transaction.
+pub(super) struct Transaction {
+    writes: Vec<DocumentWrite>,
+    /// The size of their bodies.
+    bytes: usize,
+    pub durability: Durability,
+}
+
+impl Transaction {
+    fn new(writes: Vec<DocumentWrite>, durability: Durability) -> Self {
+        Self { bytes: writes.iter().map(|write| write.body.bytes()).sum(), writes, durability }
+    }
+
+    /// True if the writes read and replace less than `bytes_max`, and delete no VM.
+    fn is_quick(&self, replica: &Replica, bytes_max: usize) -> bool {
+        let growth = self.writes.iter().map(|write| write.body.growth_max()).max().unwrap_or(1);
+        let concerned = self.writes.iter().filter_map(|write| {
+            let document = replica.state().document(write.address.as_str())?;
+            Some(write.concerns(document, replica.schemas().of(write.address.collection()).0))
+        });
+        self.bytes < bytes_max
+            && !self.writes.iter().any(DocumentWrite::deletes_vm)
+            && self.bytes + concerned.sum::<usize>() < bytes_max / growth
+    }
+}
+
+/// The result of applying a transaction.
 #[derive(Debug)]
-pub(crate) enum Applied {
-    /// The seq of the last op.
-    UpTo(u64),
-    /// The documents already had these values at this clock.
-    Unchanged(Clock),
+pub(crate) struct Applied {
+    /// The seq of the last op. `None` if the documents already had these values.
+    pub seq: Option<u64>,
+    /// The ops that the writes rely on. They must become durable too.
+    pub ops: Clock,
+    pub token: SessionToken,
 }
 
 impl Applied {
-    fn of(replica: &Replica, written: Written) -> Self {
-        written.seq.map_or_else(|| Self::Unchanged(replica.state().clock.clone()), Self::UpTo)
+    /// Call this in the step that has written `plain`, the resolved form of `writes`.
+    fn of(
+        node: &DataNode,
+        replica: &Replica,
+        (writes, plain): (&[DocumentWrite], &[(Address, Write)]),
+        written: Result<Written, engine::WriteError>,
+    ) -> Result<Self, WriteError> {
+        let Written { seq } = written.map_err(|error| WriteError::of(plain, error))?;
+        node.keyed.iter().for_each(|keyed| keyed.on_applied(writes));
+        let (sessions, stable) = (replica.sessions(), node.inner.stable.read());
+        let names = writes.iter().filter(|write| !write.only_counts()).map(|write| write.address.as_str());
+        let mut ops = sessions.relied_on(names, &stable);
+        let mut token = sessions.token_of_clock(&ops, &stable);
+        match seq {
+            Some(seq) => token.merge(&SessionToken::of_write(&node.inner.id, seq)),
+            None => ops = replica.state().clock.clone(),
+        }
+        Ok(Self { seq, ops, token })
     }
+}
+
+/// Nothing was written, because the writes must be planned without the replica's lock.
+const TOO_SLOW: WriteError = WriteError::Plan { index: 0, error: PlanError::Undrafted };
+
+pub(super) fn is_too_slow(outcome: &Result<Applied, WriteError>) -> bool {
+    matches!(outcome, Err(WriteError::Plan { error: PlanError::Undrafted, .. }))
 }
 
 fn is_essential(address: &Address) -> bool {
@@ -57,77 +110,72 @@ fn is_essential(address: &Address) -> bool {
 impl DataNode {
     /// Checks, plans and applies the writes as one transaction. They are visible when this returns. Writes that take
     /// long to plan are planned without the replica's lock, so that other requests do not wait for them.
-    pub(crate) async fn apply(&self, writes: &[DocumentWrite], durability: Durability) -> Result<Applied, WriteError> {
+    pub(crate) async fn apply(
+        &self,
+        writes: Vec<DocumentWrite>,
+        durability: Durability,
+    ) -> Result<Applied, WriteError> {
         self.check_reserve()?;
-        self.refuse_if_full(writes)?;
-        for write in writes.iter().filter(|write| write.reads_the_document()) {
+        self.refuse_if_full(&writes)?;
+        let transaction = Transaction::new(writes, durability);
+        self.admit(&transaction.writes, transaction.bytes).await?;
+        let transaction = match group::apply(self, transaction).await {
+            Grouped::Done(outcome) => return outcome,
+            Grouped::Returned(transaction) => transaction,
+        };
+        for write in transaction.writes.iter().filter(|write| write.reads_the_document()) {
             self.warm(write.address.as_str());
         }
-        let bytes = writes.iter().map(|write| write.body.bytes()).sum();
-        self.admit(writes, bytes).await?;
-        match self.try_apply(writes, bytes, QUICK_BYTES_MAX, &Drafts::quick(), durability) {
-            Err(WriteError::Plan { error: PlanError::Undrafted, .. }) => {}
-            done => return done,
+        let outcome = self.inner.with_replica(|replica, now| {
+            self.try_apply(replica, &transaction, QUICK_BYTES_MAX, &Drafts::quick(), now)
+        })?;
+        if !is_too_slow(&outcome) {
+            return outcome;
         }
-        let (stored, has_texts) = self.stored(writes);
-        let _turn = self.state.drafting.turn(bytes, stored, has_texts).await?;
+        let (stored, has_texts) = self.stored(&transaction.writes);
+        let _turn = self.state.drafting.turn(transaction.bytes, stored, has_texts).await?;
         // The node may have stopped, or its disk may have failed, during the wait.
         self.check_reserve()?;
-        block_in_place(|| {
-            for _ in 0..DRAFTS_MAX {
-                match self.plan_and_apply(writes, bytes, durability) {
-                    Err(WriteError::Plan { error: PlanError::Undrafted, .. }) => {}
-                    done => return done,
-                }
-            }
+        let mut attempts = (0..DRAFTS_MAX).map(|_| self.plan_and_apply(&transaction));
+        block_in_place(|| attempts.find(|outcome| !is_too_slow(outcome))).unwrap_or_else(|| {
             let detail = "other writers keep changing the documents before this write is ready";
             Err(WriteError::Busy { detail: detail.to_owned() })
         })
     }
 
-    /// Plans the writes without the replica's lock, and applies them. `bytes` is the size of their bodies. Fails with
-    /// [`PlanError::Undrafted`] if a document changed in the meantime and the writes are too large to plan under the
-    /// lock. After that error, call this function again.
-    fn plan_and_apply(
-        &self,
-        writes: &[DocumentWrite],
-        bytes: usize,
-        durability: Durability,
-    ) -> Result<Applied, WriteError> {
+    /// Plans the writes without the replica's lock, and applies them. The outcome [is too slow](is_too_slow) if a
+    /// document changed in the meantime and the writes are too large to plan under the lock. Then call this again.
+    fn plan_and_apply(&self, transaction: &Transaction) -> Result<Applied, WriteError> {
+        let writes = &transaction.writes[..];
         let (copies, snapshot) = {
             let replica = self.inner.replica.read();
             let copy = |write: &DocumentWrite| {
-                let name = write.address.as_str();
-                let document = replica.state().document(name).filter(|_| write.reads_the_document());
-                (replica.state().is_visible(name), document.map(|document| Copied::new(&replica, name, document)))
+                let (name, schema) = (write.address.as_str(), replica.schemas().of(write.address.collection()).0);
+                let document = write.reads_the_document().then(|| replica.state().document(name)).flatten();
+                let copied = document.map(|document| Copied::new(&replica, name, document));
+                (replica.state().is_visible(name), schema.clone(), copied)
             };
             let copies: Vec<_> = writes.iter().map(copy).collect();
             (copies, replica.write_snapshot(writes.iter().map(|write| &write.address)))
         };
         // If a VM starts after this check, its document changes, and the plan is not current anymore.
         self.refuse_running(writes)?;
-        let before = |n: usize| Before::copied(self, &writes[n].address, copies[n].0, copies[n].1.as_ref());
-        let plain = resolve_all(writes, copies_of(writes), before)?;
+        let plain = resolve_all(writes, |n| Before::copied(self, copies[n].0, &copies[n].1, copies[n].2.as_ref()))?;
         let planned = snapshot.plan(&plain).map_err(|error| WriteError::of(&plain, error))?;
+        // A stale plan is large, so it is dropped after the lock.
         let mut planned = Some(planned);
         let applied = self.inner.with_replica(|replica, now| {
             let planned = planned.take_if(|planned| planned.is_current(replica.documents()))?;
-            let write = || {
-                self.refuse_if_stopping()?;
-                self.refuse_repeat(replica, writes)?;
-                refuse_all_frozen(replica, writes)?;
-                let written = replica.write_planned(&plain, planned, super::durability::awaited(durability), now);
-                Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
-            };
-            Some(write())
+            Some(self.check_locked(replica, writes).and_then(|()| {
+                let written = replica.write_planned(&plain, planned, awaited(transaction.durability), now);
+                Applied::of(self, replica, (writes, &plain), written)
+            }))
         })?;
-        match (applied, planned) {
-            (Some(applied), _) => applied,
-            (None, planned) => {
-                let drafts = planned.map_or_else(Drafts::quick, Planned::into_drafts);
-                self.try_apply(writes, bytes, LOCKED_BYTES_MAX, &drafts, durability)
-            }
-        }
+        applied.unwrap_or_else(|| {
+            let drafts = planned.map_or_else(Drafts::quick, Planned::into_drafts);
+            self.inner
+                .with_replica(|replica, now| self.try_apply(replica, transaction, LOCKED_BYTES_MAX, &drafts, now))?
+        })
     }
 
     /// Applies many edits if the document has not changed since `copy`, and creates it if needed. Returns a copy of the
@@ -173,8 +221,7 @@ impl DataNode {
             let writes = [DocumentWrite::edit(address.clone(), edits(replica)).of_upkeep()];
             self.refuse_if_full(&writes)?;
             refuse_frozen(replica, 0, &writes[0], &writes)?;
-            let (write, body) = (&writes[0], writes[0].body.clone());
-            let write = resolve(&Before::here(replica, address.as_str(), now), 0, write, body, Earlier::Nothing)?;
+            let write = resolve(&Before::here(replica, address, now), 0, &writes[0], Earlier::Nothing)?;
             let plain = [(address.clone(), write)];
             replica.write(&plain, Awaited::Here, now).map(drop).map_err(|error| WriteError::of(&plain, error))
         })?
@@ -192,21 +239,35 @@ impl DataNode {
         })?
     }
 
-    /// Checks and applies writes while the caller holds the replica's lock.
+    /// Like [`DataNode::apply_locked`]. But the outcome [is too slow](is_too_slow) if the writes read or replace
+    /// `bytes_max` or more, contain a slow edit that `drafts` lacks, or delete a VM.
+    pub(super) fn try_apply(
+        &self,
+        replica: &mut Replica,
+        transaction: &Transaction,
+        bytes_max: usize,
+        drafts: &Drafts,
+        now: Now,
+    ) -> Result<Applied, WriteError> {
+        if !transaction.is_quick(replica, bytes_max) {
+            return Err(TOO_SLOW);
+        }
+        self.apply_locked(replica, &transaction.writes, drafts, transaction.durability, now)
+    }
+
+    /// Checks, plans and applies writes while the caller holds the replica's lock.
     pub(super) fn apply_locked(
         &self,
         replica: &mut Replica,
         writes: &[DocumentWrite],
+        drafts: &Drafts,
         durability: Durability,
         now: Now,
     ) -> Result<Applied, WriteError> {
-        self.refuse_if_stopping()?;
-        self.refuse_repeat(replica, writes)?;
-        refuse_all_frozen(replica, writes)?;
-        let before = |n: usize| Before::here(replica, writes[n].address.as_str(), now);
-        let plain = resolve_all(writes, copies_of(writes), before)?;
-        let written = replica.write(&plain, super::durability::awaited(durability), now);
-        Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
+        self.check_locked(replica, writes)?;
+        let plain = resolve_all(writes, |n| Before::here(replica, &writes[n].address, now))?;
+        let written = replica.write_drafted(&plain, drafts, awaited(durability), now);
+        Applied::of(self, replica, (writes, &plain), written)
     }
 
     /// Waits while the store is behind. `bytes` is the size of the bodies. Heartbeats, renewals and other small writes
@@ -257,8 +318,11 @@ impl DataNode {
         if is_leaving || self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
     }
 
-    fn refuse_repeat(&self, replica: &Replica, writes: &[DocumentWrite]) -> Result<(), WriteError> {
-        self.keyed.as_ref().map_or(Ok(()), |keyed| keyed.check_new(self, replica, writes))
+    /// The checks that must run in the step that applies the writes.
+    fn check_locked(&self, replica: &Replica, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+        self.refuse_if_stopping()?;
+        self.keyed.as_ref().map_or(Ok(()), |keyed| keyed.check_new(self, replica, writes))?;
+        refuse_all_frozen(replica, writes)
     }
 
     fn refuse_running(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
@@ -286,63 +350,23 @@ impl DataNode {
             |write: &DocumentWrite| replica.schemas().of(write.address.collection()).0.fields.values().any(is_text);
         (writes.iter().map(bytes).sum(), writes.iter().any(has_text))
     }
-
-    /// Plans and applies the writes under the replica's lock, with the edits in `drafts`. `bytes` is the size of their
-    /// bodies. Fails with [`PlanError::Undrafted`] if the writes must be planned without the lock. This is the case if
-    /// they read or replace more than `bytes_max`, contain a slow edit, or delete a VM.
-    fn try_apply(
-        &self,
-        writes: &[DocumentWrite],
-        bytes: usize,
-        bytes_max: usize,
-        drafts: &Drafts,
-        durability: Durability,
-    ) -> Result<Applied, WriteError> {
-        let undrafted = || Err(WriteError::Plan { index: 0, error: PlanError::Undrafted });
-        if bytes > bytes_max || writes.iter().any(DocumentWrite::deletes_vm) {
-            return undrafted();
-        }
-        let growth = writes.iter().map(|write| write.body.growth_max()).max().unwrap_or(1);
-        let bodies = copies_of(writes);
-        self.inner.with_replica(|replica, now| {
-            self.refuse_if_stopping()?;
-            let document = |write: &DocumentWrite| replica.state().document(write.address.as_str());
-            let concerned = writes.iter().filter_map(|write| {
-                Some(write.concerns(document(write)?, replica.schemas().of(write.address.collection()).0))
-            });
-            if bytes + concerned.sum::<usize>() >= bytes_max / growth {
-                return undrafted();
-            }
-            self.refuse_repeat(replica, writes)?;
-            refuse_all_frozen(replica, writes)?;
-            let before = |n: usize| Before::here(replica, writes[n].address.as_str(), now);
-            let plain = resolve_all(writes, bodies, before)?;
-            let written = replica.write_drafted(&plain, drafts, super::durability::awaited(durability), now);
-            Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
-        })?
-    }
-}
-
-fn copies_of(writes: &[DocumentWrite]) -> Vec<WriteBody> {
-    writes.iter().map(|write| write.body.clone()).collect()
 }
 
 fn refuse_all_frozen(replica: &Replica, writes: &[DocumentWrite]) -> Result<(), WriteError> {
     writes.iter().enumerate().try_for_each(|(index, write)| refuse_frozen(replica, index, write, writes))
 }
 
-/// Checks the preconditions of all writes, and applies their patches. `bodies` contains copies of their bodies.
-/// `before(n)` returns the document as it was before write `n`.
+/// Checks the preconditions of all writes, and applies their patches. `before(n)` returns the document as it was before
+/// write `n`.
 fn resolve_all<'a>(
     writes: &[DocumentWrite],
-    bodies: Vec<WriteBody>,
     before: impl Fn(usize) -> Before<'a>,
 ) -> Result<Vec<(Address, Write)>, WriteError> {
-    let mut done = BTreeMap::new();
+    let mut done = FxHashMap::default();
     let mut plain = Vec::with_capacity(writes.len());
-    for (index, (write, body)) in writes.iter().zip(bodies).enumerate() {
+    for (index, write) in writes.iter().enumerate() {
         let earlier = done.get(&write.address).copied().unwrap_or_default();
-        plain.push((write.address.clone(), resolve(&before(index), index, write, body, earlier)?));
+        plain.push((write.address.clone(), resolve(&before(index), index, write, earlier)?));
         if index + 1 < writes.len() {
             let is_deleted = matches!(write.body, WriteBody::Delete);
             done.insert(&write.address, if is_deleted { Earlier::Deleted } else { Earlier::Written });
@@ -425,9 +449,9 @@ mod tests {
         let node = Node::builder().start().await.unwrap();
         let copies = (0..18).map(|n| json!({ "op": "copy", "from": "", "path": format!("/f{n}") }));
         let body = WriteBody::JsonPatch(serde_json::from_value(copies.collect()).unwrap());
-        let writes = [DocumentWrite::new(Address::new("docs", "1").unwrap(), body)];
-        let tried = node.data().try_apply(&writes, 0, QUICK_BYTES_MAX, &Drafts::quick(), Durability::Memory);
-        assert!(matches!(tried, Err(WriteError::Plan { error: PlanError::Undrafted, .. })));
+        let writes = vec![DocumentWrite::new(Address::new("docs", "1").unwrap(), body)];
+        let transaction = Transaction::new(writes, Durability::Memory);
+        assert!(!transaction.is_quick(&node.data().inner.replica.read(), QUICK_BYTES_MAX));
         node.shutdown().await;
     }
 

@@ -5,17 +5,20 @@
 //! | `transaction` | [`Node::write`](crate::Node::write) and its receipt. Start reading here |
 //! | `request` | the write of one document, and its size |
 //! | `apply` | plans the write with or without the lock, and applies it |
+//! | `group` | applies the small writes of many clients in one step |
 //! | `decision` | turns a write into a decision of the voters |
 //! | `durability` | waits for the disks |
 
 mod apply;
 pub(crate) mod decision;
 mod durability;
+mod group;
 mod request;
 mod transaction;
 
 pub use folkmoot_contract::Durability;
 pub use folkmoot_fleet::write::WriteError;
+pub(crate) use group::OpenGroup;
 pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
 pub(crate) use transaction::TRIES_MAX;
 pub use transaction::{Receipt, decided_receipt};

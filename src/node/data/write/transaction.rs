@@ -1,6 +1,7 @@
 //! [`Node::write`], its receipt, and the two shortcuts that build on it.
 
 use folkmoot_core::document::Address;
+use folkmoot_core::document::draft::Drafts;
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
 
@@ -46,7 +47,8 @@ impl DataNode {
             let [write] = &writes[..] else {
                 return Err(DecideError::Invalid("a quorum decides about one document at a time".to_owned()).into());
             };
-            let decided = self.decide(&write.address, &write.decision()?).await?;
+            // Without the box, the future of every write would be as large as that of a decision.
+            let decided = Box::pin(self.decide(&write.address, &write.decision()?)).await?;
             return Ok(decided_receipt(self, &decided));
         }
         self.write_unchecked(writes, durability).await
@@ -76,8 +78,8 @@ impl DataNode {
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
         writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(self.wall_ms())));
-        let outcome = self.apply(&writes, durability).await;
-        self.finish_write(&writes, outcome, durability).await
+        let applied = self.apply(writes, durability).await?;
+        self.finish_write(applied, durability).await
     }
 
     /// Like `DataNode::write_as_owner`, for small writes that depend on the state. `plan` runs under the replica's lock,
@@ -97,47 +99,27 @@ impl DataNode {
             let mut writes: Vec<_> = writes.into_iter().map(DocumentWrite::of_upkeep).collect();
             writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(now.wall_ms)));
             self.refuse_if_full(&writes)?;
-            Ok::<_, E>((planned, self.apply_locked(replica, &writes, durability, now), writes))
+            Ok::<_, E>((planned, self.apply_locked(replica, &writes, &Drafts::inline(), durability, now)?))
         });
-        let (planned, outcome, writes) = step.map_err(WriteError::from)??;
-        Ok((planned, self.finish_write(&writes, outcome, durability).await?))
+        let (planned, applied) = step.map_err(WriteError::from)??;
+        Ok((planned, self.finish_write(applied, durability).await?))
     }
 
     /// Waits until an applied transaction has reached `durability`.
-    async fn finish_write(
-        &self,
-        writes: &[DocumentWrite],
-        outcome: Result<Applied, WriteError>,
-        durability: Durability,
-    ) -> Result<Receipt, WriteError> {
-        let applied = match &self.keyed {
-            Some(keyed) => keyed.on_outcome(outcome)?,
-            None => outcome?,
-        };
-        let (mut ops, mut token) = {
-            let (replica, stable) = (self.inner.replica.read(), self.inner.stable.read());
-            let names = writes.iter().filter(|write| !write.only_counts()).map(|write| write.address.as_str());
-            let ops = replica.sessions().relied_on(names, &stable);
-            let token = replica.sessions().token_of_clock(&ops, &stable);
-            (ops, token)
-        };
-        let written = match applied {
-            Applied::UpTo(seq) => {
-                token.merge(&SessionToken::of_write(&self.inner.id, seq));
+    async fn finish_write(&self, applied: Applied, durability: Durability) -> Result<Receipt, WriteError> {
+        let Applied { seq, mut ops, token } = applied;
+        match seq {
+            Some(seq) => {
                 let with_own = |replica: &Replica| {
                     ops.join(&replica.membership().own_ops(seq));
                     ops
                 };
                 self.reach(durability, self.reach_disk(seq), with_own).await?;
-                Some(seq)
             }
-            Applied::Unchanged(clock) => {
-                self.reach_clock(&clock, durability).await?;
-                None
-            }
-        };
+            None => Box::pin(self.reach_clock(&ops, durability)).await?,
+        }
         Ok(Receipt {
-            dot: written.map(|seq| self.inner.first_write.with_seq(seq)),
+            dot: seq.map(|seq| self.inner.first_write.with_seq(seq)),
             token,
             durability,
             version: None,

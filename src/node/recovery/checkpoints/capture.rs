@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::checkpoint::{Mark, Seen, Snapshot};
 use folkmoot_core::engine::consensus::{QuorumError, QuorumReply, Registers};
 use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::{Deferred, Replica};
 
 use super::CheckpointsError;
 use crate::data::DataNode;
@@ -74,7 +74,7 @@ impl Answers {
 
     pub fn take(self, node: &DataNode, since: Option<&Mark>) -> Result<Snapshot, CheckpointsError> {
         let take = || node.inner.with_replica(|replica, now| replica.checkpoint(since, self.registers, now));
-        let mut snapshot = block_in_place(take)??;
+        let mut snapshot = block_in_place(|| take().map(|taken| taken.map(Deferred::finish)))??;
         (snapshot.header.quorum, snapshot.header.missing) = (self.quorum, self.missing);
         Ok(snapshot)
     }

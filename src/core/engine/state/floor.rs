@@ -1,0 +1,69 @@
+//! Raises the collection floor. A list of the removal records names the documents to visit.
+
+use std::collections::BTreeSet;
+
+use super::State;
+use crate::clock::{Clock, Dot, Slot};
+use crate::document::EntryRef;
+use crate::engine::disk::journal::Change;
+
+impl State {
+    /// Raises the floor to cover `stable` and drops the removal records that the new floor covers.
+    pub fn raise_floor(&mut self, stable: &Clock) {
+        if self.floor.covers_all(stable) {
+            return;
+        }
+        let raised: Clock = stable.above(&self.floor).collect();
+        let records = raised.iter().flat_map(|(slot, seq)| self.records_up_to(slot, seq));
+        let documents: BTreeSet<u32> = records.map(|(_, at)| at).collect();
+        self.journal.push(&Change::Floor(raised));
+        self.floor.join(stable);
+        let floor = self.floor.clone();
+        let (changed_before, touched) = (self.changed.len(), self.touched.take());
+        let unsifted_before = self.leftovers.unsifted.len();
+        for at in documents {
+            let document = self.stored[at as usize].document.clone();
+            for cell in document.cells() {
+                let forgotten = |entry: &EntryRef<'_>| entry.value.is_none() && floor.covers(entry.dot);
+                if cell.entries().any(|entry| forgotten(&entry)) {
+                    self.edit_cell(at, cell.key, |_, packed| {
+                        cell.entries().filter(|entry| !forgotten(entry)).for_each(|entry| entry.encode_into(packed));
+                    });
+                }
+            }
+            self.release_if_empty(at);
+        }
+        // Dropping removal records changes nothing that a reader could see.
+        self.changed.truncate(changed_before);
+        self.leftovers.unsifted.truncate(unsifted_before);
+        self.touched = touched;
+    }
+
+    /// Like [`State::raise_floor`], but stops below `goal` after about `most` documents.
+    pub(in crate::engine) fn raise_floor_towards(&mut self, goal: &Clock, most: usize) {
+        let (mut step, mut documents, mut records, mut further_pages) = (Clock::new(), BTreeSet::new(), 0, 0);
+        'slots: for (slot, seq) in goal.above(&self.floor) {
+            for (dot, at) in self.records_up_to(slot, seq) {
+                if !documents.contains(&at) {
+                    // Each step reads its documents whole. So large sets must not lose only a few records in each step.
+                    if documents.len() >= most.max(1) && records >= further_pages {
+                        step.set(slot, dot.seq().saturating_sub(1));
+                        break 'slots;
+                    }
+                    documents.insert(at);
+                    further_pages += self.stored[at as usize].document.pages().len().saturating_sub(1);
+                }
+                records += 1;
+            }
+            step.set(slot, seq);
+        }
+        self.raise_floor(&step);
+    }
+
+    /// The removal records of a replica between the floor and `seq`, each with the number of its document.
+    fn records_up_to(&self, slot: Slot, seq: u64) -> impl Iterator<Item = (Dot, u32)> {
+        let (low, high) = (self.floor.get(slot).min(Dot::SEQ_MAX), seq.min(Dot::SEQ_MAX));
+        let records = self.removals.range(Dot::new(slot, low)..=Dot::new(slot, high));
+        records.filter(move |(dot, _)| dot.seq() > low).map(|(dot, at)| (*dot, *at))
+    }
+}

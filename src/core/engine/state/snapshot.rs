@@ -1,0 +1,134 @@
+//! Snapshots of the documents. A snapshot shares the table and the pages with the state, so it is cheap to take. The
+//! work begins when somebody reads it.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::table::Table;
+use super::{State, Stored};
+use crate::clock::Clock;
+use crate::document::Document;
+use crate::engine::index::Walk;
+use crate::engine::work::{Budget, Deferred, cost_of};
+
+/// A group of documents ends at this [cost](cost_of). Later passes over a snapshot take each group whole.
+const GROUP_COST: usize = 1_024;
+/// Up to this number of changed documents, the list of changes is faster than a scan of the snapshot.
+const LOOKED_UP_MAX: usize = 1_024;
+
+/// A document with its name.
+pub(in crate::engine) type Named = (Arc<str>, Document);
+
+/// Reads a snapshot in slices. It returns each document once, in no order.
+#[derive(Debug)]
+pub(in crate::engine) struct Listing {
+    table: Table,
+    numbers: Numbers,
+}
+
+#[derive(Debug)]
+enum Numbers {
+    All(Range<u32>),
+    /// A walk names a document once for each of its runs. `seen` has a bit for each number, in words of 64.
+    Walked {
+        walk: Walk,
+        seen: BTreeMap<u32, u64>,
+    },
+}
+
+impl State {
+    /// A snapshot of all documents.
+    pub(in crate::engine) fn list_all(&self) -> Listing {
+        Listing { table: self.stored.clone(), numbers: Numbers::All(0..self.stored.len() as u32) }
+    }
+
+    /// A snapshot of the documents that may hold a dot above `clock`.
+    pub(in crate::engine) fn list_above(&self, clock: &Clock) -> Listing {
+        let walk = self.index.walk(clock, &self.clock);
+        Listing { table: self.stored.clone(), numbers: Numbers::Walked { walk, seen: BTreeMap::new() } }
+    }
+
+    /// Every document, in order of names.
+    pub(in crate::engine) fn snapshot(&self) -> Deferred<Vec<Named>> {
+        let table = self.stored.clone();
+        Deferred::new(move || {
+            let mut documents = Vec::with_capacity(table.len());
+            documents.extend(table.iter().filter_map(Stored::share));
+            // Writes copy their leaves for as long as this table exists.
+            drop(table);
+            sorted(documents)
+        })
+    }
+
+    /// The documents that changed after a position of the change log, in order of names. A document that has left the
+    /// state is empty. `None` if some of them are forgotten.
+    pub(in crate::engine) fn changed_after(&self, position: u64) -> Option<Deferred<Vec<Named>>> {
+        let listed = self.change_log.since(position);
+        let (table, documents): (_, Vec<Named>) = match listed {
+            Some(names) if names.len() <= LOOKED_UP_MAX => {
+                let share = |name: &Arc<str>| (name.clone(), self.document(name).cloned().unwrap_or_default());
+                (Table::default(), names.map(share).collect())
+            }
+            _ => {
+                let gone = self.change_log.gone_since(position)?;
+                (self.stored.clone(), gone.map(|name| (name.clone(), Document::default())).collect())
+            }
+        };
+        Some(Deferred::new(move || {
+            let changed = table.iter().filter(|stored| stored.listed > position).filter_map(Stored::share);
+            let documents = changed.chain(documents).collect();
+            drop(table);
+            sorted(documents)
+        }))
+    }
+}
+
+/// Of several documents with one name, the first one stays.
+fn sorted(mut documents: Vec<Named>) -> Vec<Named> {
+    documents.sort_by(|a, b| a.0.cmp(&b.0));
+    documents.dedup_by(|a, b| a.0 == b.0);
+    documents
+}
+
+impl Stored {
+    /// `None` for a free place.
+    fn share(&self) -> Option<Named> {
+        (!self.document.is_empty()).then(|| (self.name.clone(), self.document.clone()))
+    }
+}
+
+impl Listing {
+    pub fn is_done(&self) -> bool {
+        self.table.len() == 0
+    }
+
+    /// The next documents. The group can be empty although more documents follow.
+    pub fn next_group(&mut self, budget: &mut Budget) -> Vec<Named> {
+        let (mut group, mut cost) = (Vec::new(), 0);
+        while budget.is_left() && cost < GROUP_COST {
+            let Some((at, is_new)) = self.numbers.next() else {
+                self.table.release(budget);
+                break;
+            };
+            let named = self.table.get(at as usize).filter(|_| is_new).and_then(Stored::share);
+            budget.spend(named.as_ref().map_or(1, |(_, document)| document.pages().len()));
+            cost += named.as_ref().map_or(0, |(_, document)| cost_of(document));
+            group.extend(named);
+        }
+        group
+    }
+}
+
+impl Numbers {
+    /// The next number, and whether it comes for the first time.
+    fn next(&mut self) -> Option<(u32, bool)> {
+        match self {
+            Self::All(numbers) => numbers.next().map(|at| (at, true)),
+            Self::Walked { walk, seen } => walk.next().map(|at| {
+                let (word, bit) = (seen.entry(at / 64).or_default(), 1 << (at % 64));
+                (at, std::mem::replace(word, *word | bit) & bit == 0)
+            }),
+        }
+    }
+}

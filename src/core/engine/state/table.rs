@@ -1,0 +1,148 @@
+//! The documents by their numbers, and the numbers by their names. Both tables grow in small segments, so no write
+//! moves all documents.
+
+use std::ops::{Index, IndexMut};
+use std::sync::Arc;
+
+use hashbrown::HashTable;
+
+use super::Stored;
+use crate::engine::work::{Budget, count_visits};
+
+/// The number of documents in a leaf. With its reference counts, a leaf fills one allocation of 2 KiB. The first write
+/// to a leaf after a snapshot copies the leaf, so it must be small.
+const LEAF: usize = (2_048 - 2 * size_of::<usize>()) / size_of::<Stored>();
+/// The number of leaves in a branch. A branch fills one allocation of 2 KiB, too.
+const BRANCH: usize = 2_048 / size_of::<usize>() - 2;
+/// The average number of names in a segment. No segment has much more than twice as many.
+const SEGMENT_NAMES: usize = 256;
+
+type Leaf = [Stored; LEAF];
+type Branch = [Arc<Leaf>; BRANCH];
+
+/// A list of documents. A copy costs one pointer for each branch, which has 7,000 documents. Copies share their
+/// branches and leaves until they change them.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Table {
+    branches: Vec<Arc<Branch>>,
+    len: usize,
+}
+
+impl Table {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    #[inline]
+    pub fn get(&self, at: usize) -> Option<&Stored> {
+        (at < self.len).then(|| &self[at])
+    }
+
+    /// Also returns the free places. Their documents are empty.
+    pub fn iter(&self) -> impl Iterator<Item = &Stored> {
+        (0..self.len).map(|at| &self[at])
+    }
+
+    /// Adds a free place at the end, and returns its number.
+    pub fn grow(&mut self) -> u32 {
+        if self.len == self.branches.len() * BRANCH * LEAF {
+            let free = Arc::new(std::array::from_fn(|_| Stored::default()));
+            self.branches.push(Arc::new(std::array::from_fn(|_| Arc::clone(&free))));
+        }
+        self.len += 1;
+        self.len as u32 - 1
+    }
+
+    /// Drops branches from the end, until the table is empty. A copy is the last owner of each leaf that the state has
+    /// changed since.
+    pub fn release(&mut self, budget: &mut Budget) {
+        while budget.is_left()
+            && let Some(branch) = self.branches.pop()
+        {
+            let leaves = Arc::into_inner(branch).into_iter().flatten();
+            budget.spend(leaves.filter(|leaf| Arc::strong_count(leaf) == 1).count() * LEAF);
+        }
+        self.len = self.len.min(self.branches.len() * BRANCH * LEAF);
+    }
+}
+
+impl Index<usize> for Table {
+    type Output = Stored;
+
+    #[inline]
+    fn index(&self, at: usize) -> &Stored {
+        count_visits(1);
+        &self.branches[at / LEAF / BRANCH][at / LEAF % BRANCH][at % LEAF]
+    }
+}
+
+impl IndexMut<usize> for Table {
+    /// Takes two atomic operations. So look first whether anything must change.
+    #[inline]
+    fn index_mut(&mut self, at: usize) -> &mut Stored {
+        count_visits(1);
+        let branch = Arc::make_mut(&mut self.branches[at / LEAF / BRANCH]);
+        &mut Arc::make_mut(&mut branch[at / LEAF % BRANCH])[at % LEAF]
+    }
+}
+
+/// Finds the number of a document by the hash of its name. It grows by splitting one segment after the other (Litwin,
+/// "Linear Hashing", VLDB 1980).
+#[derive(Debug)]
+pub(super) struct Names {
+    segments: Vec<HashTable<u32>>,
+    len: usize,
+}
+
+impl Default for Names {
+    fn default() -> Self {
+        Self { segments: vec![HashTable::new()], len: 0 }
+    }
+}
+
+impl Names {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    #[inline]
+    pub fn find(&self, hash: u64, name: &str, table: &Table) -> Option<u32> {
+        self.segments[self.segment_of(hash)].find(hash, |at| &*table[*at as usize].name == name).copied()
+    }
+
+    /// Adds the document `at`, whose name must be new.
+    pub fn insert(&mut self, at: u32, table: &Table) {
+        self.put(at, table);
+        self.len += 1;
+        if self.len > self.segments.len() * SEGMENT_NAMES {
+            let split = self.segments.len() - (self.segments.len() + 1).next_power_of_two() / 2;
+            let half = HashTable::with_capacity(self.segments[split].len() / 2);
+            self.segments.push(half.clone());
+            std::mem::replace(&mut self.segments[split], half).into_iter().for_each(|at| self.put(at, table));
+        }
+    }
+
+    /// Returns false if the document was not listed.
+    pub fn remove(&mut self, at: u32, hash: u64) -> bool {
+        let segment = self.segment_of(hash);
+        let Ok(found) = self.segments[segment].find_entry(hash, |other| *other == at) else { return false };
+        found.remove();
+        self.len -= 1;
+        true
+    }
+
+    fn put(&mut self, at: u32, table: &Table) {
+        let hash_of = |at: &u32| table[*at as usize].hash;
+        let hash = hash_of(&at);
+        let segment = self.segment_of(hash);
+        self.segments[segment].insert_unique(hash, at, hash_of);
+    }
+
+    #[inline]
+    fn segment_of(&self, hash: u64) -> usize {
+        // A segment uses the lowest and the highest bits of the hash.
+        let all = self.segments.len().next_power_of_two();
+        let segment = (hash >> 32) as usize & (all - 1);
+        if segment < self.segments.len() { segment } else { segment - all / 2 }
+    }
+}

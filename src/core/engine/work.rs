@@ -1,0 +1,70 @@
+//! Keeps each step of the replica short, because the whole node waits for a step.
+//!
+//! Work that grows with the state runs in one of two ways. The replica does it in slices, each with a [`Budget`], and
+//! asks for a tick until it is done. Or the replica returns it as [`Deferred`], and the caller does it later.
+
+use std::fmt;
+
+use crate::document::Document;
+use crate::engine::Limits;
+
+/// To hash this many bytes of a document takes about as long as to visit a small document.
+const BYTES_PER_COST: usize = 512;
+
+/// The work that a step may still do. The unit is the visit of one small document.
+#[derive(Debug)]
+pub(super) struct Budget(usize);
+
+impl Budget {
+    pub fn unlimited() -> Self {
+        Self(usize::MAX)
+    }
+
+    pub fn of_step(limits: &Limits) -> Self {
+        Self(limits.visited_at_once.max(1))
+    }
+
+    pub fn is_left(&self) -> bool {
+        self.0 > 0
+    }
+
+    pub fn spend(&mut self, cost: usize) {
+        self.0 = self.0.saturating_sub(cost);
+    }
+}
+
+/// The cost of reading all cells of a document.
+pub(super) fn cost_of(document: &Document) -> usize {
+    1 + document.bytes() / BYTES_PER_COST
+}
+
+/// A result that needs more work, but not the replica.
+#[must_use]
+pub struct Deferred<T>(Box<dyn FnOnce() -> T + Send>);
+
+impl<T> Deferred<T> {
+    pub(super) fn new(work: impl FnOnce() -> T + Send + 'static) -> Self {
+        Self(Box::new(work))
+    }
+
+    /// Does the work. Release the replica's lock first.
+    pub fn finish(self) -> T {
+        (self.0)()
+    }
+}
+
+impl<T> fmt::Debug for Deferred<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Deferred")
+    }
+}
+
+/// Counts visits of documents, dots or hashes for the tests. In other builds it does nothing.
+#[inline(always)]
+pub(super) fn count_visits(_visits: usize) {
+    #[cfg(test)]
+    tests::VISITS.set(tests::VISITS.get() + _visits);
+}
+
+#[cfg(test)]
+mod tests;
