@@ -52,6 +52,8 @@ impl Plan {
         limits.indexed_at_once = 8 << (self.seed % 4);
         // Most runs index after every step, as if a search came each time.
         limits.indexed_together = if self.seed % 5 == 4 { 8 } else { 1 };
+        // In two of three runs, catch-ups and clean-ups need many steps, as they do with a large state.
+        limits.visited_at_once = [16, limits.visited_at_once, 1][self.seed as usize % 3];
         // In half of the runs, all links search for a base, as they do in an older cluster.
         limits.whole_clock_rows *= self.seed as usize % 2;
         for (name, value) in &self.scenario.limits {
