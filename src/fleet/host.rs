@@ -23,6 +23,9 @@ use super::capacity::Accounts;
 use super::tasks::queue_index::QueueIndex;
 use super::write::{Broken, WriteError};
 
+/// The number of names that [`Host::names`] reads under one hold of the lock.
+const NAMES_AT_ONCE: usize = 1_024;
+
 /// Some changes were dropped before they were read. Read everything again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FellBehind;
@@ -59,6 +62,23 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
 
     /// Reads the replica. The replica is locked meanwhile, so `look` must not block.
     fn look<R>(&self, look: impl FnOnce(&Replica) -> R) -> R;
+
+    /// The names of the visible documents that start with `prefix`, in order. Writes go on meanwhile. So note the
+    /// position of the changes before this call, and follow them afterwards.
+    fn names(&self, prefix: &str) -> Vec<Arc<str>> {
+        let mut names: Vec<Arc<str>> = Vec::new();
+        loop {
+            let page: Vec<Arc<str>> = self.look(|replica| {
+                let rest = replica.state().visible(prefix, names.last().map(|name| &**name));
+                rest.take(NAMES_AT_ONCE).map(|(name, _)| name.clone()).collect()
+            });
+            let is_last = page.len() < NAMES_AT_ONCE;
+            names.extend(page);
+            if is_last {
+                return names;
+            }
+        }
+    }
 
     /// Asks the voters about a lock, or about the decided fields of a document, and waits for the outcome.
     fn ask(&self, name: &str, request: QuorumRequest) -> impl Future<Output = QuorumResult> + Send;

@@ -111,7 +111,7 @@ impl Indexes {
         let awaits =
             |table: &Table| table.pending.contains(number) || table.built_to.as_deref().is_some_and(|last| name > last);
         let is_touched = documents.state.touched.iter().flatten().any(|(_, touched)| *touched == number);
-        is_touched || documents.conflicts.is_waiting(name) || self.tables.get(collection_of(name)).is_some_and(awaits)
+        is_touched || documents.conflicts.may_wait(name) || self.tables.get(collection_of(name)).is_some_and(awaits)
     }
 
     /// Changes whenever an index may have changed.

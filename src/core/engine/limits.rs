@@ -108,7 +108,7 @@ pub struct Limits {
     pub indexed_at_once: usize,
     /// Changed documents are indexed when there are this many, or when a search needs the indexes.
     pub indexed_together: usize,
-    /// The maximum number of small documents that one step lists or hashes for catch-ups. A clean-up changes a
+    /// The maximum number of small documents that one step lists or hashes, such as for catch-ups. A clean-up changes a
     /// sixteenth of this number. With a lower value, a large catch-up begins later, and can reach `session_stall_ms`.
     pub visited_at_once: usize,
     /// The maximum number of incidents to keep.

@@ -128,9 +128,7 @@ impl QueueIndex {
         self.with_leftovers.clear();
         self.held.clear();
         self.held_by.clear();
-        let names: Vec<String> =
-            host.look(|replica| replica.state().visible_in(COLLECTION).map(|(name, _)| name.to_string()).collect());
-        names.iter().for_each(|name| self.take(host, name));
+        host.names(&format!("{COLLECTION}/")).iter().for_each(|name| self.take(host, name));
     }
 
     fn take<H: Host>(&mut self, host: &H, name: &str) {

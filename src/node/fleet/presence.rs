@@ -70,7 +70,7 @@ fn adopt_changed(node: &DataNode, collection: &str, changes: &mut u64) {
             Ok(None) => break,
             Err(FellBehind) => {
                 *changes = node.changes();
-                node.look(|replica| names.extend(replica.state().visible_in(collection).map(|(name, _)| name.clone())));
+                names.extend(node.names(&prefix));
                 break;
             }
         }

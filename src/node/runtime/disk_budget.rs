@@ -13,6 +13,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use folkmoot_core::clock::Clock;
 use folkmoot_core::history::archive::Space;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -59,6 +60,8 @@ pub(crate) struct DiskBudget {
 pub(super) struct Relief {
     /// The largest state since the last relief, in bytes. `None` until space has been short.
     peak_bytes: Option<usize>,
+    /// The store shrinks when the collection floor covers this clock. Until then, it has removal records.
+    awaited_floor: Option<Clock>,
     log_freed: Option<Instant>,
 }
 
@@ -73,15 +76,20 @@ impl Relief {
             (replica.state().bytes(), replica.disk().log_bytes())
         };
         let has_halved = self.peak_bytes.is_some_and(|peak| peak >= STATE_BYTES_MIN && bytes <= peak / 2);
+        if has_halved {
+            self.awaited_floor = node.with_replica(|replica, now| replica.drop_removal_records(now)).ok();
+        }
+        let is_clean =
+            self.awaited_floor.take_if(|floor| node.replica.read().state().floor.covers_all(floor)).is_some();
         // The deletions may have come before a restart.
-        let shrinks = has_halved || self.peak_bytes.is_none() && is_short;
+        let shrinks = is_clean || self.peak_bytes.is_none() && is_short;
         self.peak_bytes = Some(if has_halved { bytes } else { self.peak_bytes.unwrap_or(0).max(bytes) });
         let is_log_due = self.log_freed.is_none_or(|at| at.elapsed() >= FREE_LOG_EVERY);
         if shrinks || is_short && is_log_due && log_bytes >= LOG_BYTES_MIN {
             self.log_freed = Some(Instant::now());
             let _ = node.with_replica(|replica, now| {
                 let mut after = node.disk_budget.shrink_after.lock();
-                *after = Some(replica.free_space(has_halved, now)).filter(|_| shrinks).or(*after);
+                *after = Some(replica.free_space(now)).filter(|_| shrinks).or(*after);
             });
         }
     }

@@ -6,9 +6,11 @@
 //! date.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use super::list::{Detection, Difference};
+use super::scans::Affected;
 use super::{Conflicts, Context, Documents, Finding, collection_of, escalation};
 use crate::conflict::advice::suggest;
 use crate::conflict::detect::across::has_rules;
@@ -22,7 +24,7 @@ use crate::document::collections::Property;
 use crate::document::leftovers::LostEdits;
 use crate::engine::outbox::Outbox;
 use crate::engine::schemas::Schemas;
-use crate::engine::state::{Deleted, State};
+use crate::engine::state::Deleted;
 use crate::engine::{Event, Mutant};
 
 /// The cost of merging one byte of siblings, in steps. A step takes about 200 ns, so 1 MB takes about half a second.
@@ -82,26 +84,23 @@ impl Conflicts {
     /// Queues the documents that are affected by a change of a schema or policy. They are checked later, in portions.
     pub(in crate::engine) fn queue_detection(&mut self, collection: Option<&str>, cx: &mut Context<'_>) {
         cx.schemas.count_rule_change();
-        // Include documents whose siblings did not count as a conflict before.
-        let contested = cx.state.contested(collection).cloned();
-        let affected: BTreeSet<Arc<str>> = self.documents(collection).cloned().chain(contested).collect();
-        affected.iter().for_each(|name| cx.state.set_stale(name));
-        self.waiting.extend(affected);
+        self.scans.start(Affected::Checked, collection);
+        self.scans.start(Affected::Contested, collection);
         // The schema says which leftovers are heartbeats. A policy does not matter for them.
-        if let Some(collection) = collection {
-            self.waiting.extend(cx.state.deleted_with_leftovers(collection).cloned());
+        if collection.is_some() {
+            self.scans.start(Affected::WithLeftovers, collection);
         }
-        let with_rules = documents_with_rules(cx.schemas, cx.state, collection);
-        self.waiting.extend(with_rules);
-        for reshaped in cx.schemas.reshaped().iter().filter(|it| collection.is_none_or(|own| own == &***it)) {
-            self.waiting.extend(cx.state.collection(reshaped).map(|(name, _)| name.clone()));
+        let whole = collections_with_rules(cx.schemas).chain(cx.schemas.reshaped().iter().map(|name| &**name));
+        for name in whole.filter(|name| collection.is_none_or(|own| own == *name)) {
+            self.scans.start(Affected::All, Some(name));
         }
+        self.scan(cx);
         self.forget_reshaped_if_done(cx);
         self.note_rules(collection, cx);
     }
 
     fn forget_reshaped_if_done(&self, cx: &mut Context<'_>) {
-        if self.waiting.is_empty() {
+        if !self.is_behind() {
             cx.schemas.forget_reshaped();
         }
     }
@@ -111,11 +110,10 @@ impl Conflicts {
         cx.schemas.forget_reshaped();
         let renamed = cx.schemas.with_renames().iter().flat_map(|collection| cx.state.collection(collection));
         let with_strays = renamed.map(|(name, _)| name).filter(|name| self.reader(cx).has_strays(name));
-        let contested: Vec<Arc<str>> = cx.state.contested(None).chain(with_strays).cloned().collect();
+        let contested: Vec<Arc<str>> = cx.state.contested_from(Bound::Unbounded).chain(with_strays).cloned().collect();
         self.waiting.extend(contested);
         self.waiting.extend(cx.state.sift_leftovers(Deleted::BeforeStart));
-        let with_rules = documents_with_rules(cx.schemas, cx.state, None);
-        self.waiting.extend(with_rules);
+        collections_with_rules(cx.schemas).for_each(|name| self.scans.start(Affected::All, Some(name)));
         self.note_rules(None, cx);
         while self.is_behind() {
             self.detect_in_waiting(cx);
@@ -126,6 +124,7 @@ impl Conflicts {
 
     /// Checks some of the waiting documents.
     pub(in crate::engine) fn detect_in_waiting(&mut self, cx: &mut Context<'_>) {
+        self.scan(cx);
         let mut read_anew = Vec::new();
         let mut portion = Portion::new(cx.config.limits.checked_at_once);
         while !portion.is_full()
@@ -248,7 +247,8 @@ impl<'a> Documents<'a> {
     pub fn preview(&self, policy: Policy) -> Vec<(Conflict, Conflict)> {
         let policies = self.schemas.policies().with_first(policy);
         let mut changed = Vec::new();
-        for name in self.conflicts.documents(None).filter(|name| !Property::System.holds_for(collection_of(name))) {
+        let names = self.conflicts.documents_from(Bound::Unbounded);
+        for name in names.filter(|name| !Property::System.holds_for(collection_of(name))) {
             let detector = self.schemas.detector(collection_of(name));
             let Some(mut view) = self.state.document(name).and_then(|document| self.merged(name, document)) else {
                 continue;
@@ -309,15 +309,10 @@ impl Portion {
     }
 }
 
-/// The documents of all collections whose schemas have rules for single documents, and all disputes.
-fn documents_with_rules(schemas: &Schemas, state: &State, collection: Option<&str>) -> Vec<Arc<str>> {
-    let concerned = |name: &str| collection.is_none_or(|collection| collection == name);
-    let with_rules = schemas
-        .detectors()
-        .filter(|(name, detector)| (detector.has_rules_within() || *name == dispute::COLLECTION) && concerned(name));
-    let mut documents = Vec::new();
-    for (collection, _) in with_rules {
-        documents.extend(state.collection(collection).map(|(name, _)| name.clone()));
-    }
-    documents
+/// The collections whose schemas have rules for single documents, and the disputes.
+fn collections_with_rules(schemas: &Schemas) -> impl Iterator<Item = &str> {
+    let detectors = schemas.detectors();
+    detectors
+        .filter(|(name, detector)| detector.has_rules_within() || *name == dispute::COLLECTION)
+        .map(|(name, _)| name)
 }

@@ -5,8 +5,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::Documents;
+use super::scans::Scans;
 use crate::conflict::detector::Settlement;
-use crate::conflict::{Conflict, Status};
+use crate::conflict::{Conflict, Status, dispute};
 use crate::crdt::FieldKind;
 use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::outbox::Outbox;
@@ -30,6 +31,8 @@ pub struct Conflicts {
     /// Documents that will be checked later, in portions. Documents wait here if many of them changed at once, or if a
     /// schema or policy changed.
     pub(super) waiting: BTreeSet<Arc<str>>,
+    /// Further documents will wait when these scans have listed them.
+    pub(super) scans: Scans,
     /// Collections that are affected by changed documents. Their rules across documents must be checked again.
     pub(super) due: BTreeSet<Box<str>>,
     /// The time of the next check of rules across documents.
@@ -135,6 +138,15 @@ impl Conflicts {
         self.within.values().flat_map(|detection| &detection.conflicts).map(|conflict| &**conflict)
     }
 
+    /// The conflicts that name other documents: disputes, and broken rules across documents.
+    pub(in crate::engine) fn with_others(&self) -> impl Iterator<Item = &Conflict> {
+        let prefix = format!("{}/", dispute::COLLECTION);
+        let from_prefix = self.within.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
+        let disputes = from_prefix.take_while(move |(name, _)| name.starts_with(&prefix));
+        let all = disputes.flat_map(|(_, detection)| &detection.conflicts).chain(self.across.values().flatten());
+        all.map(|conflict| &**conflict).filter(|conflict| !conflict.others.is_empty())
+    }
+
     /// The conflicts with ids above `after`, sorted by id.
     pub fn above<'a>(&'a self, after: Option<&str>) -> impl Iterator<Item = &'a Conflict> {
         above(&self.by_id, after)
@@ -163,7 +175,7 @@ impl Conflicts {
 
     /// Returns true if documents still wait to be checked. Then the list is not up to date.
     pub fn is_behind(&self) -> bool {
-        !self.waiting.is_empty()
+        !self.waiting.is_empty() || !self.scans.is_empty()
     }
 
     /// How far the checks have come.
@@ -171,15 +183,20 @@ impl Conflicts {
         Progress { is_behind: self.is_behind(), is_due: !self.due.is_empty(), looks: self.looks }
     }
 
-    /// Like [`Conflicts::is_behind`], for the documents whose names start with `prefix`.
+    /// Like [`Conflicts::is_behind`], for the collection whose names start with `prefix`.
     pub(in crate::engine) fn is_behind_in(&self, prefix: &str) -> bool {
         let mut from_prefix = self.waiting.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        from_prefix.next().is_some_and(|name| name.starts_with(prefix))
+        from_prefix.next().is_some_and(|name| name.starts_with(prefix)) || self.scans.may_list_in(prefix)
     }
 
     /// Returns true if the document waits to be checked.
     pub(in crate::engine) fn is_waiting(&self, document: &str) -> bool {
         self.is_behind() && self.waiting.contains(document)
+    }
+
+    /// Like [`Conflicts::is_waiting`], but also true if a scan has not come to the document yet.
+    pub(in crate::engine) fn may_wait(&self, document: &str) -> bool {
+        self.is_waiting(document) || self.scans.may_list(document)
     }
 
     /// The ledger of overruled values.
@@ -193,10 +210,8 @@ impl Conflicts {
     }
 
     /// Documents that have siblings or conflicts.
-    pub(super) fn documents<'a>(&'a self, collection: Option<&str>) -> impl Iterator<Item = &'a Arc<str>> {
-        let prefix = collection.map(|collection| format!("{collection}/")).unwrap_or_default();
-        let all = self.within.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
-        all.map(|(name, _)| name).take_while(move |name| name.starts_with(&prefix))
+    pub(super) fn documents_from(&self, from: Bound<&str>) -> impl Iterator<Item = &Arc<str>> {
+        self.within.range::<str, _>((from, Bound::Unbounded)).map(|(name, _)| name)
     }
 
     pub(super) fn put_within(&mut self, document: &Arc<str>, detection: Detection) -> Difference {

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `list` | the list of conflicts: by id, by document, by collection |
 //! | `detection` | finds the conflicts of documents after a change |
+//! | `scans` | lists the documents that a new schema or policy affects |
 //! | `across` | checks rules over whole collections, from time to time |
 //! | `reading` | [`Documents`]: reads documents and resolves their conflicts |
 //! | [`escalation`] | acts on conflicts that wait for too long |
@@ -15,6 +16,7 @@ mod detection;
 pub mod escalation;
 mod list;
 mod reading;
+mod scans;
 mod siblings;
 #[cfg(test)]
 mod tests;

@@ -55,10 +55,11 @@ impl<'a> Documents<'a> {
         Some(dispute::expand(name, view))
     }
 
-    /// The cached results for a document. `None` if the document has changed since it was checked, or if `document`
-    /// differs from the stored document.
+    /// The cached results for a document. `None` if the document or its rules have changed since it was checked, or if
+    /// `document` differs from the stored document.
     fn settlements_of(&self, name: &str, document: &Document) -> Option<&[Settlement]> {
-        let is_checked = self.state.is_checked(name, document) || self.config.planted(Mutant::SettledOnce);
+        let is_checked = self.state.is_checked(name, document) && !self.conflicts.scans.may_list(name);
+        let is_checked = is_checked || self.config.planted(Mutant::SettledOnce);
         if self.config.planted(Mutant::ResolvedByArrival) || !is_checked {
             return None;
         }

@@ -87,6 +87,8 @@ fn a_new_policy_is_checked_in_portions_but_applies_to_reads_at_once() {
     let mut world = TestCluster::new(2);
     const MANY: usize = 1_000;
     contested(&mut world, MANY);
+    // The first step lists only the first 300 documents.
+    world.nodes[0].replica.config.limits.visited_at_once = 1_200;
     let priority = json!([{ "name": "r", "resolver": "priority", "order": ["stopped"] }]);
     assert_eq!(world.get(0, "vms/7"), json!({ "power_state": "running" }));
     let definition = json!({ "definition": { "rules": priority } }).as_object().unwrap().clone();

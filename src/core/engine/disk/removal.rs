@@ -24,9 +24,14 @@ impl Collector {
     /// rises without waiting for any member. Rule R3 makes both safe: a member below the floor compares its state.
     pub fn start(&mut self, durable: &Clock, cx: &mut Context<'_>) {
         if let Some(floor) = next_floor(durable, cx) {
-            self.goal.get_or_insert_default().join(&floor);
-            self.step(cx);
+            self.raise_to(&floor, cx);
         }
+    }
+
+    /// Starts to raise the collection floor to `floor`, which must be durable here.
+    pub fn raise_to(&mut self, floor: &Clock, cx: &mut Context<'_>) {
+        self.goal.get_or_insert_default().join(floor);
+        self.step(cx);
     }
 
     /// True if [`Collector::step`] is due. A clean-up is faster than the store, so it waits for the flushes.

@@ -3,9 +3,10 @@
 //! A member is away once the failure detector reports it as down. Its absence counts from its last message, and ends
 //! with its next heartbeat. Memory is bounded by the number of linked members and by [`CHANGED_MAX`].
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_set};
 use std::sync::Arc;
 
+use super::comparison::Comparison;
 use super::observation::{ConflictRef, NAMES_MAX};
 use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::conflict::Conflict;
@@ -13,6 +14,7 @@ use crate::engine::Now;
 use crate::engine::conflicts::{Documents, Finding};
 use crate::engine::index::Walk;
 use crate::engine::members::MembershipView;
+use crate::engine::work::{Budget, count_visits};
 
 /// The maximum number of changed documents to remember for the report. Their names are shared with the state. Each
 /// takes 64 bytes, so together they take 16 MB.
@@ -35,6 +37,9 @@ pub struct Cuts {
     pub(super) back: BTreeMap<NodeId, Back>,
     /// The searches that have not ended yet.
     pub(super) searches: VecDeque<Search>,
+    /// `None` until the changes of all members in `back` are known.
+    pub(super) comparison: Option<Comparison>,
+    pub(super) unneeded: Unneeded,
     /// The tokens of locks when the partition began, as far as this voter knows them.
     pub(super) tokens: BTreeMap<Arc<str>, u64>,
     /// Conflicts found since a member came back, by id. They are kept here, because they may be resolved before the
@@ -89,6 +94,8 @@ pub(super) struct Back {
     pub high: Clock,
     /// True once the other side's changes have arrived and this node has found their documents.
     pub has_arrived: bool,
+    /// True if this node has stopped waiting for them.
+    pub is_overdue: bool,
     pub changed: Changed,
 }
 
@@ -109,6 +116,29 @@ pub(super) struct Changed {
     pub here: Names,
     /// Changed on the other side.
     pub there: Names,
+}
+
+/// Names that are freed in slices. Each one costs a cache miss.
+#[derive(Debug, Default)]
+pub(super) struct Unneeded(Vec<btree_set::IntoIter<Arc<str>>>);
+
+impl Unneeded {
+    pub fn take(&mut self, changed: &mut Changed) {
+        let Changed { here, there } = std::mem::take(changed);
+        self.0.extend([here, there].into_iter().filter(|names| !names.is_empty()).map(Names::into_iter));
+    }
+
+    pub fn free(&mut self, budget: &mut Budget) {
+        while budget.is_left()
+            && let Some(names) = self.0.last_mut()
+        {
+            count_visits(1);
+            budget.spend(1);
+            if names.next().is_none() {
+                self.0.pop();
+            }
+        }
+    }
 }
 
 impl Found {
@@ -145,6 +175,7 @@ impl Cuts {
     pub(super) fn lose(&mut self, node: NodeId, mut away: Away) {
         if let Some(back) = self.back.remove(&node) {
             (away.since_ms, away.changed, away.is_confirmed) = (back.since_ms, back.changed, true);
+            self.comparison = None;
         }
         self.away.entry(node).or_insert(away);
     }
@@ -167,17 +198,31 @@ impl Cuts {
         }
     }
 
-    /// Returns true if the partition can be reported. The members must have been back for `SETTLE_MS`. Their changes
-    /// must have been received and checked for conflicts, unless `PATIENCE_MS` has passed.
+    /// The time at which the last member came back, in ms.
+    fn last_return_ms(&self) -> Option<u64> {
+        self.back.values().map(|back| back.until_ms).max()
+    }
+
+    pub(super) fn is_overdue(&self, now_ms: u64) -> bool {
+        self.last_return_ms().is_some_and(|last_ms| now_ms >= last_ms + PATIENCE_MS)
+    }
+
+    /// True if the changes of the members were received and checked for conflicts, or if `PATIENCE_MS` has passed.
+    pub(super) fn has_seen_all(&self, detection: bool, now_ms: u64) -> bool {
+        self.has_unreported() && detection && self.back.values().all(|back| back.has_arrived) || self.is_overdue(now_ms)
+    }
+
+    /// Returns true if the partition can be reported, once the changes are compared. The members must have been back
+    /// for `SETTLE_MS`.
     pub(super) fn is_due(&self, detection: bool, now_ms: u64) -> bool {
-        let Some(last_ms) = self.back.values().map(|back| back.until_ms).max() else { return false };
-        let seen = detection && self.back.values().all(|back| back.has_arrived) || now_ms >= last_ms + PATIENCE_MS;
-        now_ms >= self.not_before_ms && now_ms >= last_ms + SETTLE_MS && seen && !self.is_searching()
+        let has_settled = self.last_return_ms().is_some_and(|last_ms| now_ms >= last_ms + SETTLE_MS);
+        now_ms >= self.not_before_ms && has_settled && self.has_seen_all(detection, now_ms)
     }
 
     /// True if work waits for the next tick.
-    pub(in crate::engine) fn is_searching(&self) -> bool {
-        !self.searches.is_empty()
+    pub(in crate::engine) fn has_work(&self) -> bool {
+        let is_comparing = self.comparison.as_ref().is_some_and(|comparison| !comparison.is_done);
+        !self.searches.is_empty() || is_comparing || !self.unneeded.0.is_empty()
     }
 
     /// The number of further names that can be stored.
@@ -185,16 +230,6 @@ impl Cuts {
         let back = self.back.values().map(|back| back.changed.len());
         let away = self.away.values().map(|away| away.changed.len());
         CHANGED_MAX.saturating_sub(back.chain(away).sum())
-    }
-
-    /// All documents that either side changed, as far as the members that came back have reported them.
-    pub(super) fn changed(&self) -> Changed {
-        let mut all = Changed::default();
-        for Back { changed, .. } in self.back.values() {
-            all.here.extend(changed.here.iter().cloned());
-            all.there.extend(changed.there.iter().cloned());
-        }
-        all
     }
 }
 
@@ -207,7 +242,17 @@ mod tests {
     fn back(since_ms: u64, until_ms: u64) -> Back {
         let (low, high) = (Clock::new(), Clock::new());
         let changed = Changed::default();
-        Back { since_ms, until_ms, restarted: false, kept_link: false, low, high, has_arrived: true, changed }
+        Back {
+            since_ms,
+            until_ms,
+            restarted: false,
+            kept_link: false,
+            low,
+            high,
+            has_arrived: true,
+            is_overdue: false,
+            changed,
+        }
     }
 
     #[test]

@@ -76,7 +76,9 @@ impl Cuts {
             // Old heartbeats may arrive in one burst. The last one counts.
             back.high.join(&record.durable);
         }
-        self.find_remote_changes(cx);
+        let budget = &mut Budget::of_step(&cx.documents.config.limits);
+        self.find_remote_changes(budget, cx);
+        self.compare(budget, cx);
     }
 
     fn on_back(&mut self, peer: NodeId, contact: bool, cx: &Context<'_>) {
@@ -102,8 +104,19 @@ impl Cuts {
         let walk = cx.documents.state.walk(&lacked, &cx.documents.state.clock);
         self.searches.push_back(Search { node: peer, is_here: true, walk });
         let (until_ms, kept_link) = (cx.now.mono_ms(), !contact);
-        let back = Back { since_ms, until_ms, restarted, kept_link, low, high, has_arrived: false, changed };
+        let back = Back {
+            since_ms,
+            until_ms,
+            restarted,
+            kept_link,
+            low,
+            high,
+            has_arrived: false,
+            is_overdue: false,
+            changed,
+        };
         self.back.insert(peer, back);
+        self.comparison = None;
     }
 
     /// Returns true if this node could reach `node` all the time. Unknown nodes belong to the other side.
@@ -112,25 +125,23 @@ impl Cuts {
         *node == cx.membership.own.id.node || (reached() && !self.is_apart(node))
     }
 
-    /// Finds the documents that each returning member had changed. Skips a member until all its changes have arrived.
-    pub(super) fn find_remote_changes(&mut self, cx: &Context<'_>) {
-        let came = |(_, back): &(&NodeId, &Back)| !back.has_arrived && cx.documents.state.clock.covers_all(&back.high);
-        let came: Vec<NodeId> = self.back.iter().filter(came).map(|(node, _)| *node).collect();
-        came.into_iter().for_each(|node| self.begin_search_there(node, cx));
-        self.search(&mut Budget::of_step(&cx.documents.config.limits), cx);
-    }
-
-    pub(super) fn begin_search_there(&mut self, node: NodeId, cx: &Context<'_>) {
-        let Some(back) = self.back.get_mut(&node) else { return };
-        back.has_arrived = true;
-        if !cx.documents.config.planted(Mutant::OtherSideForgotten) {
-            let walk = cx.documents.state.walk(&back.low, &back.high);
-            self.searches.push_back(Search { node, is_here: false, walk });
+    /// Finds the documents that each returning member had changed. Skips a member until all its changes have arrived,
+    /// or are overdue.
+    pub(super) fn find_remote_changes(&mut self, budget: &mut Budget, cx: &Context<'_>) {
+        let is_overdue = self.is_overdue(cx.now.mono_ms());
+        for (node, back) in self.back.iter_mut().filter(|(_, back)| !back.has_arrived) {
+            let is_whole = cx.documents.state.clock.covers_all(&back.high);
+            (back.has_arrived, back.is_overdue) = (is_whole || is_overdue, !is_whole && is_overdue);
+            if back.has_arrived && !cx.documents.config.planted(Mutant::OtherSideForgotten) {
+                let walk = cx.documents.state.walk(&back.low, &back.high);
+                self.searches.push_back(Search { node: *node, is_here: false, walk });
+            }
         }
+        self.search(budget, cx);
     }
 
     /// Continues the searches until the budget ends.
-    pub(super) fn search(&mut self, budget: &mut Budget, cx: &Context<'_>) {
+    fn search(&mut self, budget: &mut Budget, cx: &Context<'_>) {
         while budget.is_left()
             && let Some(mut search) = self.searches.pop_front()
         {

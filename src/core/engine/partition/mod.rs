@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`cuts`] | tracks the members that are away, and those that came back a moment ago |
 //! | `meeting` | compares two members when they meet again |
+//! | `comparison` | compares the documents that the two sides changed |
 //! | `report` | writes the report once a partition is over |
 //! | [`observation`] | the document: its fields, its limits, and how it is read |
 //!
@@ -14,6 +15,7 @@
 //!
 //! If a process ends during a partition, its observation is lost.
 
+mod comparison;
 pub(crate) mod cuts;
 mod meeting;
 pub mod observation;

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::comparison::Comparison;
 use super::cuts::{AGAIN_MS, Back, Changed, Found, Names};
 use super::meeting::{is_cut_off, lock_tokens};
 use super::observation::{self, ConflictRef, Lost, MEMBERS_MAX, Moved, NAMES_MAX, Observation};
 use super::{COLLECTION, Context, Cuts, FIELD};
 use crate::clock::NodeId;
-use crate::crdt::FieldKind;
 use crate::document::{Address, Document, Write};
-use crate::engine::conflicts::{Documents, collection_of};
+use crate::engine::conflicts::Documents;
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::members::detector::Liveness;
 use crate::engine::work::Budget;
@@ -27,24 +27,41 @@ impl Cuts {
     /// Runs on every tick. Finds the documents that members had changed before they came back, and forgets the members
     /// that cannot come back.
     pub(in crate::engine) fn on_tick(&mut self, cx: &Context<'_>) {
+        let budget = &mut Budget::of_step(&cx.documents.config.limits);
+        self.unneeded.free(budget);
         if self.is_empty() {
             self.searches.clear();
             return;
         }
         // A member that left or was evicted does not come back. Neither does a former neighbour that runs again.
-        self.away
-            .retain(|node, _| cx.membership.members().is_present(node) && !cx.membership.is_reached_elsewhere(node));
+        self.away.retain(|node, away| {
+            let may_return = cx.membership.members().is_present(node) && !cx.membership.is_reached_elsewhere(node);
+            if !may_return {
+                self.unneeded.take(&mut away.changed);
+            }
+            may_return
+        });
         self.away.iter_mut().for_each(|(node, away)| away.is_confirmed = away.is_confirmed || is_cut_off(node, cx));
-        self.find_remote_changes(cx);
-        if self.is_searching() {
-            return;
+        self.find_remote_changes(budget, cx);
+        if self.searches.is_empty() {
+            self.forget_unchanged(cx);
         }
-        // If a member has no changes, it was only down or paused. Do not report this as a partition: each of its peers
-        // would write a report. Wait a moment, because the first heartbeats after a pause are old.
+        self.compare(budget, cx);
+    }
+
+    /// If a member has no changes, it was only down or paused. Do not report this as a partition: each of its peers
+    /// would write a report. Wait a moment, because the first heartbeats after a pause are old.
+    fn forget_unchanged(&mut self, cx: &Context<'_>) {
         self.back.retain(|node, back| {
             let kept_link = back.kept_link && cx.membership.peers.established(node).is_some();
             let was_paused = kept_link && cx.now.mono_ms() >= back.until_ms + HEARTBEAT_MS;
-            !((back.restarted || was_paused) && back.has_arrived && back.changed.there.is_empty())
+            let is_unchanged = back.has_arrived && !back.is_overdue && back.changed.there.is_empty();
+            let is_forgotten = (back.restarted || was_paused) && is_unchanged;
+            if is_forgotten {
+                self.unneeded.take(&mut back.changed);
+                self.comparison = None;
+            }
+            !is_forgotten
         });
         if self.is_empty() {
             self.found.clear();
@@ -54,6 +71,7 @@ impl Cuts {
     /// Returns the id for this node's next partition report, or `None` if no report is due.
     pub(in crate::engine) fn observation_due(&self, cx: &Context<'_>) -> Option<String> {
         let may_write = || cx.membership.cluster().is_some() && cx.membership.is_member();
+        self.comparison.as_ref().filter(|comparison| comparison.is_done)?;
         if !self.is_due(!cx.documents.conflicts.is_behind(), cx.now.mono_ms()) || !may_write() {
             return None;
         }
@@ -64,12 +82,9 @@ impl Cuts {
     }
 
     /// The writes of the report that is due. Call [`Cuts::on_reported`] afterwards.
-    pub(in crate::engine) fn report(&mut self, id: &str, cx: &Context<'_>) -> Option<Vec<(Address, Write)>> {
-        let unseen: Vec<NodeId> =
-            self.back.iter().filter(|(_, back)| !back.has_arrived).map(|(node, _)| *node).collect();
-        unseen.into_iter().for_each(|node| self.begin_search_there(node, cx));
-        self.search(&mut Budget::unlimited(), cx);
-        let report = (Address::new(COLLECTION, id).ok()?, Write::Put(self.observation(cx).fields()));
+    pub(in crate::engine) fn report(&self, id: &str, cx: &Context<'_>) -> Option<Vec<(Address, Write)>> {
+        let observation = self.observation(self.comparison.as_ref()?, cx);
+        let report = (Address::new(COLLECTION, id).ok()?, Write::Put(observation.fields()));
         let outdated = outdated(cx).into_iter().filter_map(|name| Some((Address::parse(&name).ok()?, Write::Delete)));
         Some(outdated.chain([report]).collect())
     }
@@ -80,12 +95,13 @@ impl Cuts {
             self.not_before_ms = cx.now.mono_ms() + AGAIN_MS;
             return;
         }
-        self.back.clear();
+        std::mem::take(&mut self.back).values_mut().for_each(|back| self.unneeded.take(&mut back.changed));
+        self.comparison = None;
         self.found.clear();
         self.tokens = if self.is_empty() { BTreeMap::new() } else { lock_tokens(cx) };
     }
 
-    fn observation(&self, cx: &Context<'_>) -> Observation {
+    fn observation(&self, comparison: &Comparison, cx: &Context<'_>) -> Observation {
         let lost = |(node, back): (&NodeId, &Back)| Lost {
             node: node.to_string(),
             from_ms: wall_ms(back.since_ms, cx.now),
@@ -101,10 +117,7 @@ impl Cuts {
             others.iter().filter(|node| !self.is_apart(node) && cx.membership.liveness(node) != Liveness::Down);
         // In a cluster too large for a full mesh, a member that is away may not be a neighbour any more.
         let away = cx.membership.unreachable().iter().filter(|node| self.away.contains_key(node));
-        let changed = self.changed();
-        let both: Names = changed.here.intersection(&changed.there).cloned().collect();
-        let (work, work_names) = work(&changed, cx);
-        let (conflicts, examples) = self.conflicts_between(&changed, &both, cx);
+        let (conflicts, examples) = self.conflicts_between(cx);
         Observation {
             observer: cx.membership.own.id.node.to_string(),
             from_ms: lost.iter().map(|lost| lost.from_ms).min().unwrap_or(cx.now.wall_ms),
@@ -112,14 +125,14 @@ impl Cuts {
             reached: reached.take(MEMBERS_MAX / 4).map(NodeId::to_string).collect(),
             away: away.take(MEMBERS_MAX / 4).map(NodeId::to_string).collect(),
             quorum: self.had_quorum(cx),
-            here: changed.here.len() as u64,
-            there: changed.there.len() as u64,
-            both: both.len() as u64,
-            diverged: shown(both.iter()),
-            work,
-            work_names,
+            here: comparison.here,
+            there: comparison.there,
+            both: comparison.both.count,
+            diverged: comparison.both.names.clone(),
+            work: comparison.work.count,
+            work_names: comparison.work.names.clone(),
             locks: self.locks_moved(cx),
-            conflicts,
+            conflicts: conflicts + comparison.further_conflicts,
             examples,
             lost,
         }
@@ -140,16 +153,14 @@ impl Cuts {
 
     /// Counts the conflicts between the writes of the two sides, and returns some of them. This includes conflicts that
     /// were resolved since the sides met again.
-    fn conflicts_between(&self, changed: &Changed, both: &Names, cx: &Context<'_>) -> (u64, Vec<ConflictRef>) {
-        let Changed { here, there } = changed;
-        let has = |side: &Names, found: &Found| found.documents.iter().any(|name| side.contains(name.as_str()));
-        let between = |found: &Found| match &found.documents[..] {
-            [document] => both.contains(document.as_str()),
-            _ => has(here, found) && has(there, found),
+    fn conflicts_between(&self, cx: &Context<'_>) -> (u64, Vec<ConflictRef>) {
+        let has = |side: fn(&Changed) -> &Names, found: &Found| {
+            let is_in = |back: &Back| found.documents.iter().any(|name| side(&back.changed).contains(name.as_str()));
+            self.back.values().any(is_in)
         };
-        let within = both.iter().flat_map(|name| cx.documents.conflicts.of(name)).map(|conflict| &**conflict);
-        let across = cx.documents.conflicts.iter().filter(|conflict| !conflict.others.is_empty());
-        let listed = within.chain(across).map(Found::of).filter(between).map(|found| found.reference);
+        let between = |found: &Found| has(|changed| &changed.here, found) && has(|changed| &changed.there, found);
+        // The comparison has added the conflicts of single documents to `found`.
+        let listed = cx.documents.conflicts.with_others().map(Found::of).filter(between).map(|found| found.reference);
         let settled = self.found.values().filter(|found| between(found)).map(|found| found.reference.clone());
         let all: BTreeMap<String, ConflictRef> = listed.chain(settled).map(|found| (found.id.clone(), found)).collect();
         (all.len() as u64, all.into_values().take(NAMES_MAX).collect())
@@ -187,23 +198,6 @@ fn outdated(cx: &Context<'_>) -> Vec<String> {
 fn is_own(name: &str, cx: &Context<'_>) -> bool {
     let report = cx.documents.view(name).and_then(|view| Observation::of(&view.fields));
     report.is_some_and(|report| report.observer == cx.membership.own.id.node.to_string())
-}
-
-/// Counts the changed work documents, such as tasks. Also returns some of their names.
-fn work(changed: &Changed, cx: &Context<'_>) -> (u64, Vec<String>) {
-    let mut decided = BTreeMap::new();
-    let mut is_work = |name: &str| {
-        let collection = collection_of(name);
-        let decides =
-            || cx.documents.schemas.of(collection).0.fields.values().any(|field| field.kind == FieldKind::Quorum);
-        *decided.entry(collection.to_owned()).or_insert_with(decides)
-    };
-    let work: Vec<&Arc<str>> = changed.here.union(&changed.there).filter(|name| is_work(name)).collect();
-    (work.len() as u64, shown(work.iter().copied()))
-}
-
-fn shown<'a>(names: impl Iterator<Item = &'a Arc<str>>) -> Vec<String> {
-    names.take(NAMES_MAX).map(|name| name.to_string()).collect()
 }
 
 /// Converts a time of the monotonic clock to the wall clock.

@@ -28,13 +28,20 @@ impl Replica {
         commit
     }
 
-    /// Like [`Replica::flush_store`], and frees the log files that the node keeps for absent members. With
-    /// `drops_records`, it also drops the removal records: a member that lacks them then compares its whole state.
-    pub fn free_space(&mut self, drops_records: bool, now: Now) -> u64 {
-        if drops_records && self.state.counts().removal_records > 0 {
-            self.state.raise_floor(self.disk.durable());
-            self.out.commit.touch();
+    /// Starts to drop the removal records: a member that lacks them then compares its whole state. They are gone when
+    /// the collection floor covers the result.
+    pub fn drop_removal_records(&mut self, now: Now) -> Clock {
+        if self.state.counts().removal_records == 0 {
+            return Clock::new();
         }
+        let floor = self.disk.durable().clone();
+        self.collector.raise_to(&floor, &mut lend!(ops, self, now));
+        self.settle(now);
+        floor
+    }
+
+    /// Like [`Replica::flush_store`], and frees the log files that the node keeps for absent members.
+    pub fn free_space(&mut self, now: Now) -> u64 {
         let commit = self.disk.request_space();
         self.settle(now);
         commit

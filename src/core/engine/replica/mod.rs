@@ -328,7 +328,7 @@ impl Replica {
             || self.indexes.has_backlog(&self.config.hooks)
             || self.fences.has_released()
             || self.sync.has_work()
-            || self.cuts.is_searching()
+            || self.cuts.has_work()
             || self.collector.has_work(&self.state);
         let votes_us = if has_work { 0 } else { self.votes.due_us(&self.conflicts, self.membership()) };
         let conflicts_us = votes_us.min(self.conflicts.across_due_us());

@@ -36,18 +36,27 @@ impl NewSibling {
     }
 }
 
-/// The state of one document's conflicts.
+/// The state of one document's conflicts. It is packed, because each document has one.
 #[derive(Clone, Copy, Debug, Default)]
+#[repr(C, packed)]
 pub(super) struct ConflictState {
     /// The number of registers that have siblings now.
     contested: u32,
-    /// Some register has had values of several types. So each change may add or remove competing values.
-    mixed: bool,
-    /// True if the result of the document's last check is cached.
-    checked: bool,
-    /// True if the document must be checked again, because it or its rules changed. If the document itself changed, it
-    /// is also listed in `to_check`.
-    stale: bool,
+    flags: u8,
+}
+
+/// Some register has had values of several types. So each change may add or remove competing values.
+const MIXED: u8 = 1;
+/// The result of the document's last check is cached.
+const CHECKED: u8 = 2;
+/// The document must be checked again, because it or its rules changed. If the document itself changed, it is also
+/// listed in `to_check`.
+const STALE: u8 = 4;
+
+impl ConflictState {
+    fn is(self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
 }
 
 impl State {
@@ -76,7 +85,7 @@ impl State {
     /// Updates which registers have values of several types. `gained` says that the cell got its first value. A cell
     /// that loses its last value matters only if some register already has several types.
     pub(super) fn note_kinds(&mut self, at: u32, key: &[u8], gained: bool) {
-        if (gained || self.stored[at as usize].conflict.mixed)
+        if (gained || self.stored[at as usize].conflict.is(MIXED))
             && let Some(cell) = CellKey::decode(key).filter(|_| key != EXISTENCE_KEY)
         {
             self.note_kind_relation(at, cell.field, None);
@@ -95,11 +104,11 @@ impl State {
     fn note_kind_relation(&mut self, at: u32, field: &str, key: Option<&str>) {
         let stored = &self.stored[at as usize];
         let kind_relation = kind_relation(&stored.document, field, key, &self.replica_table);
-        if !stored.conflict.mixed && kind_relation == KindRelation::None {
+        if !stored.conflict.is(MIXED) && kind_relation == KindRelation::None {
             return;
         }
         let stored = &mut self.stored[at as usize];
-        stored.conflict.mixed = true;
+        stored.conflict.flags |= MIXED;
         let register = path::join(field, key).into_owned();
         let name = stored.name.clone();
         let had = self.mixed.get(&name).is_some_and(|registers| registers.contains(register.as_str()));
@@ -146,7 +155,7 @@ impl State {
 
     /// True if a register of the document has had values of several types at once.
     pub(in crate::engine) fn had_mixed_types(&self, name: &str) -> bool {
-        self.find(name).is_some_and(|at| self.stored[at as usize].conflict.mixed)
+        self.find(name).is_some_and(|at| self.stored[at as usize].conflict.is(MIXED))
     }
 
     /// Notes the field if a change of this cell may have overruled an edit of a text: see [`anchors`].
@@ -154,7 +163,7 @@ impl State {
         let stored = &self.stored[at as usize];
         let is_anchor = key.last() == anchors::ANCHORS.last() || key.last() == anchors::TIES.last();
         // An older value of another type can be the anchor, too.
-        if is_anchor || stored.conflict.mixed && is_removal {
+        if is_anchor || stored.conflict.is(MIXED) && is_removal {
             let field = CellKey::decode(key).map(|key| (stored.name.clone(), Box::from(key.field)));
             self.anchored.extend(field);
         }
@@ -163,9 +172,9 @@ impl State {
     /// Notes that a cell of the document changed, so its last check is outdated.
     pub(super) fn queue_for_detection(&mut self, at: u32) {
         let conflict = self.stored[at as usize].conflict;
-        if (conflict.contested > 0 || conflict.checked) && !conflict.stale {
+        if (conflict.contested > 0 || conflict.is(CHECKED)) && !conflict.is(STALE) {
             let stored = &mut self.stored[at as usize];
-            stored.conflict.stale = true;
+            stored.conflict.flags |= STALE;
             self.to_check.push(stored.name.clone());
         }
     }
@@ -175,7 +184,7 @@ impl State {
     pub(in crate::engine) fn set_checked(&mut self, name: &str, kept: bool) {
         if let Some(at) = self.find(name) {
             let conflict = &mut self.stored[at as usize].conflict;
-            (conflict.checked, conflict.stale) = (kept, false);
+            conflict.flags = (conflict.flags & MIXED) | if kept { CHECKED } else { 0 };
         }
     }
 
@@ -193,7 +202,7 @@ impl State {
     /// Notes that the rules for this document changed.
     pub(in crate::engine) fn set_stale(&mut self, name: &str) {
         if let Some(at) = self.find(name) {
-            self.stored[at as usize].conflict.stale = true;
+            self.stored[at as usize].conflict.flags |= STALE;
         }
     }
 
@@ -202,15 +211,13 @@ impl State {
     pub(in crate::engine) fn is_checked(&self, name: &str, document: &Document) -> bool {
         let stored = self.find(name).map(|at| &self.stored[at as usize]);
         stored.is_some_and(|stored| {
-            stored.conflict.checked && !stored.conflict.stale && stored.document.is_same(document)
+            stored.conflict.is(CHECKED) && !stored.conflict.is(STALE) && stored.document.is_same(document)
         })
     }
 
     /// Every document with a contested register that has siblings, in order of names. Schemas do not matter here.
-    pub(in crate::engine) fn contested<'a>(&'a self, collection: Option<&str>) -> impl Iterator<Item = &'a Arc<str>> {
-        let prefix = collection.map(|collection| format!("{collection}/")).unwrap_or_default();
-        let names = self.contested.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
-        names.take_while(move |name| name.starts_with(&prefix))
+    pub(in crate::engine) fn contested_from(&self, from: Bound<&str>) -> impl Iterator<Item = &Arc<str>> {
+        self.contested.range::<str, _>((from, Bound::Unbounded))
     }
 }
 

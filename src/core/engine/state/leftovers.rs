@@ -52,12 +52,6 @@ impl State {
         self.leftovers.changes
     }
 
-    pub(in crate::engine) fn deleted_with_leftovers(&self, collection: &str) -> impl Iterator<Item = &Arc<str>> {
-        let prefix = format!("{collection}/");
-        let names = self.leftovers.documents.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
-        names.take_while(move |(name, _)| name.starts_with(&prefix)).filter_map(|(name, since)| since.and(Some(name)))
-    }
-
     pub(super) fn queue_for_sifting(&mut self, at: u32) {
         let name = &self.stored[at as usize].name;
         if self.leftovers.unsifted.last().is_none_or(|last| !Arc::ptr_eq(last, name)) {

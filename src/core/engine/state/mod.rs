@@ -68,6 +68,8 @@ pub(super) struct Stored {
     listed: u64,
 }
 
+const _: () = assert!(size_of::<Stored>() <= 64);
+
 /// The size of the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {

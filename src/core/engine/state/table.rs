@@ -20,7 +20,7 @@ const SEGMENT_NAMES: usize = 256;
 type Leaf = [Stored; LEAF];
 type Branch = [Arc<Leaf>; BRANCH];
 
-/// A list of documents. A copy costs one pointer for each branch, which has 7,000 documents. Copies share their
+/// A list of documents. A copy costs one pointer for each branch, which has 8,000 documents. Copies share their
 /// branches and leaves until they change them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Table {

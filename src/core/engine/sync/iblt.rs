@@ -157,7 +157,7 @@ impl Encoder {
 pub struct Difference {
     /// The items that only the sender of the symbols has.
     pub theirs: Vec<u64>,
-    /// The items that only this side has.
+    /// The items that only this side has, in ascending order.
     pub ours: Vec<u64>,
 }
 

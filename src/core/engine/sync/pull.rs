@@ -14,10 +14,10 @@ use super::asked::{asked_clock, check_own_replica, check_twin};
 use super::chunk::read_cells;
 use super::compare::Repair;
 use super::compare::Scope;
-use super::iblt::Decoder;
 use super::pace::Arrived;
 use super::puller::Puller;
 use super::reconcile::Reconciliation;
+use super::reuse::Reuse;
 use super::staged::Staged;
 use crate::clock::{Clock, Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::PeerSlots;
@@ -75,8 +75,8 @@ pub(in crate::engine) enum Phase {
     Asked,
     /// The two states are compared.
     Reconciling(Reconciliation),
-    /// The kept cells are compared with the snapshot. The decoder is built when the first symbols arrive.
-    Reusing(Option<Decoder>),
+    /// The kept cells are compared with the snapshot.
+    Reusing(Reuse),
     Receiving(Arrived),
 }
 
@@ -132,7 +132,7 @@ impl Pull {
 
     /// Goes on when the sender knows which cells belong to the session.
     pub fn expect_cells(&mut self, now: Now) {
-        self.phase = if self.has_kept { Phase::Reusing(None) } else { Phase::receiving(now) };
+        self.phase = if self.has_kept { Phase::Reusing(Reuse::new()) } else { Phase::receiving(now) };
     }
 }
 

@@ -6,7 +6,7 @@ use super::compare::Repair;
 use super::large::Unfinished;
 use super::pace::Progress;
 use super::pull::{Aim, Finished, Phase, Pull};
-use super::reuse::Kept;
+use super::reuse::{Kept, Reuse};
 use crate::clock::{Incarnation, NodeId};
 use crate::engine::context::Context;
 use crate::engine::fingerprint::Shards;
@@ -90,7 +90,9 @@ impl Puller {
         let waiting = Progress { peer: None, received_bytes: kept, left_bytes: None, left_ms: None };
         let Some(pull) = &self.current else { return (kept > 0).then_some(waiting) };
         let peer = pull.link.map(|_| pull.peer);
-        let Phase::Receiving(arrived) = pull.phase else { return Some(Progress { peer, ..waiting }) };
+        let Phase::Receiving(arrived) = pull.phase else {
+            return Some(Progress { peer, received_bytes: kept + pull.reused.bytes() as u64, ..waiting });
+        };
         let ms = |bytes: u64| bytes.saturating_mul(1_000).checked_div(arrived.bytes_per_s(now.mono_ms()));
         let left_ms = peer.and(pull.left_bytes).and_then(ms);
         Some(Progress { peer, received_bytes: pull.bytes() as u64, left_bytes: pull.left_bytes, left_ms })
@@ -198,13 +200,16 @@ impl Puller {
 
     /// Ends the current session before its last chunk, and keeps its cells for the next one.
     pub(super) fn abandon_pull(&mut self, cx: &mut Context<'_>) {
-        let Some(pull) = self.current.take() else { return };
+        let Some(mut pull) = self.current.take() else { return };
         if pull.link.is_some() {
             cx.out.tally.pulls_broken += 1;
             cx.send(pull.peer, &Message::SyncCancel { session: pull.session });
         }
         if let (Aim::CatchUp, Phase::Reconciling(own)) = (&pull.aim, &pull.phase) {
             self.lost_symbols += own.decoder.taken();
+        }
+        if let Phase::Reusing(Reuse::Sorting { .. }) = pull.phase {
+            pull.reused.append(std::mem::take(&mut self.kept.cells));
         }
         if pull.aim == Aim::CatchUp && !cx.config.planted(Mutant::ProgressDropped) {
             self.kept.offer(pull.staged.merge(pull.reused), cx.now);

@@ -60,7 +60,7 @@ impl Puller {
         let gives_up = is_too_costly && pull.aim == Aim::CatchUp;
         match (&pull.phase, of) {
             (Phase::Reconciling(own), Compared::States) if own.decoder.taken() == start && own.waiting.is_none() => {}
-            (Phase::Reusing(decoder), Compared::Kept) if decoder.as_ref().map_or(0, Decoder::taken) == start => {}
+            (Phase::Reusing(reuse), Compared::Kept) if reuse.awaits(start) => {}
             _ => return Ok(()),
         }
         pull.touched_ms = cx.now.mono_ms();
@@ -70,7 +70,7 @@ impl Puller {
             return Err(DecodeError::Bounds("the symbols of a block"));
         }
         let Phase::Reconciling(own) = &mut pull.phase else {
-            self.compare_kept(&block, items, cx);
+            self.compare_kept(block, items, cx);
             return Ok(());
         };
         let is_last = gives_up || iblt::next_block(start + block.len()) == 0;

@@ -5,12 +5,10 @@
 //! receiver reuses the equal cells, and the sender sends all others. Together they are the cells of one snapshot, so
 //! the rules R2 and R3 hold.
 
-use std::collections::BTreeSet;
-
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::iblt::{Decoder, Difference, Symbol};
-use super::pull::Phase;
+use super::iblt::{Decoder, Difference, Symbol, next_block};
+use super::pull::{Phase, Pull};
 use super::puller::Puller;
 use super::staged::Staged;
 use crate::clock::{Clock, HybridTime};
@@ -18,6 +16,7 @@ use crate::document::EntryRef;
 use crate::engine::context::Context;
 use crate::engine::message::{Compared, Message};
 use crate::engine::state::{StagedCell, State};
+use crate::engine::work::{Budget, count_visits};
 use crate::engine::{Mutant, Now, fingerprint};
 
 /// Kept cells are freed after this time, in ms.
@@ -26,6 +25,8 @@ pub(super) const KEPT_MS: u64 = 3_600_000;
 const PROTECTED_MS: u64 = 300_000;
 /// The approximate size of an encoded symbol.
 const SYMBOL_BYTES: usize = 13;
+/// To hash a block of large cells takes as long as to visit this many documents.
+const BLOCK_COST_MIN: usize = 128;
 
 /// The cells of a catch-up that broke off.
 #[derive(Debug, Default)]
@@ -34,6 +35,40 @@ pub(super) struct Kept {
     since_ms: u64,
     /// The symbols of all comparisons since the last chunk. A link may break each time before a comparison pays off.
     pub symbols: usize,
+}
+
+/// The comparison of the kept cells with a snapshot. It works in slices.
+#[derive(Debug)]
+pub(in crate::engine) enum Reuse {
+    Comparing {
+        decoder: Decoder,
+        /// The number of blocks of kept cells that the decoder has.
+        hashed: usize,
+        /// Symbols of the sender that the decoder has not taken yet.
+        waiting: Option<Vec<Symbol>>,
+    },
+    /// The equal cells move from the kept cells into the session.
+    Sorting {
+        /// `None` if no cell counts as equal.
+        difference: Option<Difference>,
+        /// The peer lacks these cells. A session with another peer will need them.
+        lacked: Staged,
+    },
+}
+
+impl Reuse {
+    pub fn new() -> Self {
+        Self::Comparing { decoder: Decoder::new([]), hashed: 0, waiting: None }
+    }
+
+    fn sorting(difference: Option<Difference>) -> Self {
+        Self::Sorting { difference, lacked: Staged::default() }
+    }
+
+    /// True if the next symbols must begin at this index.
+    pub fn awaits(&self, start: usize) -> bool {
+        matches!(self, Self::Comparing { decoder, waiting: None, .. } if decoder.taken() == start)
+    }
 }
 
 impl Kept {
@@ -85,46 +120,129 @@ impl State {
 
 impl Puller {
     /// Takes the next symbols of the sender's cells. `items` is the number of these cells.
-    pub(super) fn compare_kept(&mut self, block: &[Symbol], items: usize, cx: &mut Context<'_>) {
-        let (Some(pull), kept) = (&mut self.current, &mut self.kept) else { return };
-        let (peer, session, Phase::Reusing(decoder)) = (pull.peer, pull.session, &mut pull.phase) else { return };
-        if !kept.is_worth_comparing(items) {
-            return self.reuse_kept(None, cx);
+    pub(super) fn compare_kept(&mut self, block: Vec<Symbol>, items: usize, cx: &mut Context<'_>) {
+        let Some(Pull { phase: Phase::Reusing(reuse), .. }) = &mut self.current else { return };
+        if !self.kept.is_worth_comparing(items) {
+            *reuse = Reuse::sorting(None);
+        } else if let Reuse::Comparing { waiting, .. } = reuse {
+            self.kept.symbols += block.len();
+            *waiting = Some(block);
         }
-        kept.symbols += block.len();
-        let of = (session, &pull.asked);
-        let decoder = decoder.get_or_insert_with(|| {
-            Decoder::new(kept.cells.cells().map(|(document, cell)| cx.state.staged_item(of, document, &cell)))
-        });
-        match (decoder.take(block), decoder.taken()) {
-            (Ok(None), have) if super::iblt::next_block(have) > 0 => {
-                cx.send(peer, &Message::SyncMore { session, have });
+        self.reuse_kept(cx);
+    }
+
+    /// True if [`Puller::reuse_kept`] has work to do.
+    pub(super) fn is_reusing(&self) -> bool {
+        let Some(Pull { phase: Phase::Reusing(reuse), link: Some(_), .. }) = &self.current else { return false };
+        !matches!(reuse, Reuse::Comparing { waiting: None, .. })
+    }
+
+    /// Does one slice of the work on the kept cells.
+    pub(super) fn reuse_kept(&mut self, cx: &mut Context<'_>) {
+        // This work is not the fault of the peer.
+        self.current.iter_mut().for_each(|pull| pull.touched_ms = cx.now.mono_ms());
+        let budget = &mut Budget::of_step(&cx.config.limits);
+        self.decode_kept(budget, cx);
+        self.sort_kept(budget, cx);
+    }
+
+    /// Hashes the kept cells, and subtracts them from the waiting symbols.
+    fn decode_kept(&mut self, budget: &mut Budget, cx: &mut Context<'_>) {
+        let Some(Pull { peer, session, asked, phase: Phase::Reusing(reuse), .. }) = &mut self.current else { return };
+        let Reuse::Comparing { decoder, hashed, waiting } = reuse else { return };
+        while let Some(cells) = self.kept.cells.block(*hashed) {
+            if !budget.is_left() {
+                return;
             }
-            (difference, _) => self.reuse_kept(difference.ok().flatten(), cx),
+            let before = decoder.own.len();
+            decoder.own.add(cells.map(|(document, cell)| cx.state.staged_item((*session, asked), document, &cell)));
+            budget.spend((decoder.own.len() - before).max(BLOCK_COST_MIN));
+            *hashed += 1;
+        }
+        let Some(block) = waiting.take_if(|block| decoder.own.prepare(block.len(), budget)) else { return };
+        match (decoder.take(&block), decoder.taken()) {
+            (Ok(None), have) if next_block(have) > 0 => cx.send(*peer, &Message::SyncMore { session: *session, have }),
+            (difference, _) => *reuse = Reuse::sorting(difference.ok().flatten()),
         }
     }
 
-    /// Moves the equal cells into the session, and asks for the others. Without a difference, no cell counts as equal.
-    fn reuse_kept(&mut self, difference: Option<Difference>, cx: &mut Context<'_>) {
-        let (Some(pull), kept) = (&mut self.current, &mut self.kept) else { return };
-        let Some(start) = &pull.start else { return };
-        let whole = difference.is_none();
-        let Difference { theirs: wanted, ours } = difference.unwrap_or_default();
-        let surplus: BTreeSet<u64> = ours.into_iter().filter(|_| !cx.config.planted(Mutant::SurplusKept)).collect();
-        let (peer, session) = (pull.peer, pull.session);
+    /// Moves the equal cells into the session, and then asks for the others.
+    fn sort_kept(&mut self, budget: &mut Budget, cx: &mut Context<'_>) {
+        let (Some(pull), kept) = (&mut self.current, &mut self.kept.cells) else { return };
+        let (Phase::Reusing(Reuse::Sorting { difference, lacked }), Some(start)) = (&mut pull.phase, &pull.start)
+        else {
+            return;
+        };
+        let (peer, session, keeps_surplus) = (pull.peer, pull.session, cx.config.planted(Mutant::SurplusKept));
         let is_elsewhere = |dot| !start.clock.covers(dot) && !cx.state.clock.covers(dot);
-        std::mem::take(&mut kept.cells).consume(|document, cells| {
-            for cell in cells {
-                if !whole && !surplus.contains(&cx.state.staged_item((session, &pull.asked), document, cell)) {
+        while kept.len() > 0 {
+            if !budget.is_left() {
+                return;
+            }
+            let before = kept.len();
+            kept.consume_block(|document, cell| {
+                let item = || cx.state.staged_item((session, &pull.asked), document, cell);
+                if difference.as_ref().is_some_and(|it| keeps_surplus || it.ours.binary_search(&item()).is_err()) {
                     pull.reused.push(document, cell);
                 } else if cell.entries.iter().any(|staged| is_elsewhere(staged.entry.dot)) {
-                    // This peer lacks the cell. A session with another peer will need it.
-                    kept.cells.push(document, cell);
+                    lacked.push(document, cell);
                 }
-            }
-        });
+            });
+            count_visits(before - kept.len());
+            budget.spend((before - kept.len()).max(BLOCK_COST_MIN));
+        }
+        *kept = std::mem::take(lacked);
+        let (whole, wanted) = (difference.is_none(), difference.take().unwrap_or_default().theirs);
         pull.phase = Phase::receiving(cx.now);
         cx.out.tally.bytes_reused += pull.reused.bytes() as u64;
         cx.send(peer, &Message::SyncFound { session, of: Compared::Kept, whole, wanted });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::engine::Limits;
+    use crate::engine::test_cluster::TestCluster;
+
+    fn puller(world: &TestCluster) -> &Puller {
+        world.replica(1).sync().puller()
+    }
+
+    /// Delivers single messages and ticks until the condition holds, and then restarts the sender.
+    fn break_off_when(world: &mut TestCluster, is_due: impl Fn(&Puller) -> bool) {
+        for step in 0..20_000 {
+            if is_due(puller(world)) {
+                world.partition(&[0], &[1]);
+                world.restart(0, None);
+                return world.heal();
+            }
+            match step % 3 {
+                0 => _ = world.deliver(0, 1),
+                1 => _ = world.deliver(1, 0),
+                _ => world.pass(1),
+            }
+        }
+        panic!("the catch-up never gets there");
+    }
+
+    #[test]
+    fn a_break_while_the_kept_cells_are_sorted_loses_none() {
+        let limits = Limits { visited_at_once: 128, chunk_bytes: 1_024, ..Limits::default() };
+        let mut world = TestCluster::with_limits(1, limits);
+        (0..1_000).for_each(|n| world.put(0, &format!("things/{n}"), json!({ "v": n })));
+        world.settle();
+        world.join_as("n1");
+        let holds = |puller: &Puller, has: &dyn Fn(&Pull) -> bool| puller.current.as_ref().is_some_and(has);
+        break_off_when(&mut world, |it| holds(it, &|pull| pull.staged.len() > 1_000));
+        let is_half_sorted = |pull: &Pull| matches!(pull.phase, Phase::Reusing(_)) && pull.reused.len() > 400;
+        break_off_when(&mut world, |it| holds(it, &is_half_sorted));
+        break_off_when(&mut world, |it| holds(it, &|pull| pull.start.is_none() && pull.link.is_some()));
+        // The sender has changed a few cells of its own member at its start.
+        assert!(puller(&world).kept.cells.len() > 980, "{} cells", puller(&world).kept.cells.len());
+        world.run(20_000);
+        assert!(world.agree() && world.replica(1).tally().bytes_reused > 0);
     }
 }

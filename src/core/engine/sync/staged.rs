@@ -7,8 +7,8 @@ use crate::document::batch::OwnSlots;
 use crate::document::codec::Writer;
 use crate::engine::state::StagedCell;
 
-/// A block ends with the first document that reaches this size.
-const BLOCK_BYTES: usize = 64 << 10;
+/// A block ends with the first document that reaches this size. The tests need several blocks.
+const BLOCK_BYTES: usize = if cfg!(test) { 2 << 10 } else { 64 << 10 };
 
 /// Cells in the order of their documents and keys, with this node's slots. So they outlive the link that brought them.
 ///
@@ -58,6 +58,32 @@ impl Staged {
 
     pub fn cells(&self) -> impl Iterator<Item = (&str, StagedCell<'_>)> {
         self.blocks.iter().flat_map(|block| cells_of(block))
+    }
+
+    /// The cells of one block. `None` after the last block.
+    pub fn block(&self, at: usize) -> Option<impl Iterator<Item = (&str, StagedCell<'_>)>> {
+        self.blocks.get(at).map(|block| cells_of(block))
+    }
+
+    /// Removes the first block, and calls `each` for its cells.
+    pub fn consume_block(&mut self, mut each: impl FnMut(&str, &StagedCell<'_>)) {
+        let Some(block) = self.blocks.pop_front() else { return };
+        self.bytes -= block.len();
+        for (document, cell) in cells_of(&block) {
+            self.len -= 1;
+            each(document, &cell);
+        }
+        if self.blocks.is_empty() {
+            *self = Self::default();
+        }
+    }
+
+    /// Appends the cells of `later`. All its documents must come after those of `self`.
+    pub fn append(&mut self, mut later: Self) {
+        if later.len > 0 {
+            self.blocks.append(&mut later.blocks);
+            (self.last, self.len, self.bytes) = (later.last, self.len + later.len, self.bytes + later.bytes);
+        }
     }
 
     /// Calls `each` once for every document, with all its cells.
@@ -135,6 +161,15 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn consumed_blocks_and_the_rest_are_the_whole(model in any_model(), blocks in 0..5) {
+            let (whole, mut rest, mut first) = (staged(&model), staged(&model), Staged::default());
+            (0..blocks).for_each(|_| rest.consume_block(|document, cell| assert!(first.push(document, cell))));
+            first.append(rest);
+            prop_assert!(first.blocks == whole.blocks && first.last() == whole.last());
+            prop_assert_eq!((first.len(), first.bytes()), (whole.len(), whole.bytes()));
+        }
+
         #[test]
         fn a_merge_equals_the_union_of_two_maps(ours in any_model(), theirs in any_model()) {
             let merged = staged(&ours).merge(staged(&theirs));

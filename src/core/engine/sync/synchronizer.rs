@@ -136,12 +136,14 @@ impl Synchronizer {
 
     /// True if work waits for the next tick.
     pub(in crate::engine) fn has_work(&self) -> bool {
-        self.server.has_work() || self.puller.is_reconciling()
+        self.server.has_work() || self.puller.is_reconciling() || self.puller.is_reusing()
     }
 
     pub(in crate::engine) fn on_tick(&mut self, cx: &mut Context<'_>) {
         if self.puller.is_reconciling() {
             self.puller.reconcile(cx);
+        } else if self.puller.is_reusing() {
+            self.puller.reuse_kept(cx);
         }
         self.server.work(cx);
         self.puller.check_pulls(cx);

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::ops::Range;
 
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
 use crate::document::{Address, Edit, Write};
 use crate::engine::test_cluster::TestCluster;
@@ -17,8 +17,6 @@ thread_local! {
 struct Meter {
     world: TestCluster,
     most: usize,
-    /// The steps of this node do not count.
-    ignored: Option<usize>,
     /// The most visits in each part of the story.
     parts: Vec<(&'static str, usize)>,
 }
@@ -28,7 +26,7 @@ impl Meter {
         // The test cluster completes a commit within the step. So the flushes must be small.
         let limits =
             Limits { flush_ms: 0, visited_at_once: 128, chunk_bytes: 1_024, chunks_unacked: 4, ..Limits::default() };
-        Self { world: TestCluster::with_limits(1, limits), most: 0, ignored: None, parts: Vec::new() }
+        Self { world: TestCluster::with_limits(1, limits), most: 0, parts: Vec::new() }
     }
 
     /// The last step of a catch-up does not count.
@@ -36,7 +34,7 @@ impl Meter {
         let pulled = |world: &TestCluster| world.replica(node).tally().cells_pulled;
         let (visits, before) = (VISITS.get(), pulled(&self.world));
         let result = step(&mut self.world);
-        if pulled(&self.world) == before && self.ignored != Some(node) {
+        if pulled(&self.world) == before {
             self.most = self.most.max(VISITS.get() - visits);
         }
         result
@@ -46,15 +44,27 @@ impl Meter {
         self.parts.push((name, std::mem::take(&mut self.most)));
     }
 
-    /// Writes on node 0, ten documents in each step.
     fn write(&mut self, documents: Range<usize>, write: &Write) {
-        let writes = Vec::from_iter(documents.map(|n| (Address::parse(&name(n)).unwrap(), write.clone())));
+        self.write_on(0, documents.map(name), write);
+    }
+
+    /// Writes ten documents in each step.
+    fn write_on(&mut self, node: usize, names: impl Iterator<Item = String>, write: &Write) {
+        let writes = Vec::from_iter(names.map(|name| (Address::parse(&name).unwrap(), write.clone())));
         for writes in writes.chunks(10) {
-            self.step(0, |world| {
-                world.nodes[0].replica.write(writes, Awaited::Here, world.now).unwrap();
-                world.carry_out(0);
+            self.step(node, |world| {
+                world.nodes[node].replica.write(writes, Awaited::Here, world.now).unwrap();
+                world.carry_out(node);
             });
         }
+    }
+
+    /// Writes a schema or policy, and waits until both nodes have checked their documents.
+    fn define(&mut self, name: &str, definition: Json) {
+        let fields = [("definition".to_owned(), definition)].into_iter().collect();
+        self.write_on(0, [name.to_owned()].into_iter(), &Write::Put(fields));
+        assert!(self.world.replica(0).conflicts().is_behind(), "{name} affects no document");
+        self.run_until(1, |world| world.agree() && world.nodes.iter().all(|it| !it.replica.conflicts().is_behind()));
     }
 
     /// Delivers at most one message on each wire. If there is none, each node gets a tick.
@@ -134,14 +144,12 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.run_until(1, is_half_way);
     meter.end_part("start of a join");
 
-    // The session cannot be resumed, so both sides compare the kept cells. The receiver does that in one step.
+    // The session cannot be resumed, so both sides compare the kept cells.
     meter.world.partition(&[0], &[1]);
     meter.world.restart(0, None);
-    meter.ignored = Some(1);
     meter.world.heal();
     meter.run_until(1, TestCluster::agree);
     assert!(meter.world.replica(1).tally().bytes_reused > 0);
-    meter.ignored = None;
     meter.end_part("rest of a join");
 
     meter.world.run(20_000);
@@ -159,17 +167,46 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.world.partition(&[0], &[1]);
     meter.world.run(5_000);
     meter.write(2..size - 10, &set(2));
+    meter.write_on(1, (12..size - 10).map(name), &set(3));
     meter.world.heal();
     meter.run_until(1, TestCluster::agree);
     meter.end_part("return after many changes");
-    // The report of the partition reads all names that the peers have found.
-    meter.world.run(20_000);
 
-    meter.ignored = Some(1);
-    meter.write(2..size - 10, &Write::Delete);
+    let changed = size as u64 - 22;
+    let report = |world: &TestCluster| {
+        world.replica(0).documents().observations().into_iter().map(|(_, report)| report).find(|it| it.both > 0)
+    };
+    meter.run_until(10, |world| report(world).is_some() && world.nodes.iter().all(|it| !it.replica.cuts().has_work()));
+    let report = report(&meter.world).unwrap();
+    assert_eq!((report.here + report.there, report.both, report.conflicts), (2 * changed + 10, changed, changed));
+    meter.end_part("report of a partition");
+
+    meter.define("policies/p", json!({ "rules": [{ "name": "r", "resolver": "priority", "order": [2] }] }));
+    let by_policy = meter.world.replica(1).conflicts().within().filter(|conflict| conflict.policy.is_some()).count();
+    assert_eq!(by_policy as u64, changed);
+    meter.end_part("new policy");
+    meter.define("schemas/things", json!({ "fields": { "w": { "type": "lww", "default": 1 } } }));
+    meter.end_part("new default");
+
+    // The time of the test hardly moves. So one batch, and one lazy commit of the peer, would hold all deletions.
+    for first in (2..size / 2).step_by(50) {
+        meter.write(first..(first + 50).min(size / 2), &Write::Delete);
+        meter.run_until(1, TestCluster::agree);
+        meter.step(1, |world| {
+            world.nodes[1].replica.commit_now(world.now);
+            world.carry_out(1);
+        });
+    }
     meter.run_until(100, is_clean);
+    meter.end_part("many deletions");
+
+    meter.world.partition(&[0], &[1]);
+    meter.write(size / 2..size - 10, &Write::Delete);
+    assert!(meter.world.replica(0).state().counts().removal_records > size / 3);
+    let floor = meter.step(0, |world| world.nodes[0].replica.drop_removal_records(world.now));
+    meter.run_until(1, |world| world.replica(0).state().floor.covers_all(&floor));
     assert_eq!(meter.world.replica(0).state().collection("things").count(), 1);
-    meter.end_part("all deletions");
+    meter.end_part("full disk");
     meter.parts
 }
 
@@ -178,5 +215,5 @@ fn no_step_grows_with_the_state() {
     // Some steps grow up to a fixed size, which the small state has reached.
     let (small, large) = (story(1_100), story(4_400));
     let grown = Vec::from_iter(small.iter().zip(&large).filter(|(small, large)| large.1 > 2 * small.1));
-    assert!(grown.is_empty(), "{grown:?}");
+    assert!(grown.is_empty(), "{grown:?} of {large:?}");
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use folkmoot_contract::InstanceStatus;
 use folkmoot_fleet::Host;
-use folkmoot_fleet::services::{INSTANCES, Instance, OwnInstances, instance};
+use folkmoot_fleet::services::{Instance, OwnInstances, instance};
 
 use super::hosts::{Hosts, MemberHost};
 use crate::data::DataNode;
@@ -157,7 +157,7 @@ impl Catalog {
         }
         self.read_hosts(node);
         let mut names: BTreeSet<_> = self.services.values().flat_map(|group| group.instances.keys().cloned()).collect();
-        node.look(|replica| names.extend(replica.state().visible_in(INSTANCES).map(|(name, _)| name.clone())));
+        names.extend(node.names(PREFIX));
         names.into_iter().for_each(|name| self.read(node, name));
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use folkmoot_core::conflict::dispute::{self, Statement};
 use folkmoot_core::document::address::collection_of;
+use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
 use folkmoot_fleet::knowledge::{Finding, Index, Item, Options, Words};
 use folkmoot_fleet::vector::Embedding;
@@ -218,13 +219,11 @@ impl State {
     fn all_documents(&self, knowledge: &Knowledge) -> BTreeSet<Arc<str>> {
         let known = self.statements.values().map(|(it, ..)| &it.document).chain(self.disputes.by_name.keys());
         let mut names: Vec<Arc<str>> = known.map(|name| name.as_str().into()).collect();
-        let replica = knowledge.node.inner.replica.read();
-        for (collection, _) in replica.state().collections() {
-            let prefix =
-                [format!("{collection}/"), format!("{collection}/{ENTITIES}")].into_iter().find(|it| is_followed(it));
-            names.extend(prefix.iter().flat_map(|it| replica.state().visible(it, None)).map(|(name, _)| name.clone()));
-        }
-        drop(replica);
+        let followed = |(collection, _): (&str, usize)| {
+            [format!("{collection}/"), format!("{collection}/{ENTITIES}")].into_iter().find(|it| is_followed(it))
+        };
+        let prefixes = knowledge.node.look(|it| Vec::from_iter(it.state().collections().filter_map(followed)));
+        names.extend(prefixes.iter().flat_map(|prefix| knowledge.node.names(prefix)));
         names.into_iter().collect()
     }
 

@@ -1,0 +1,82 @@
+//! Lists the documents that a change of a schema or policy affects. There can be millions, so it works in slices.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use super::{Conflicts, Context};
+use crate::engine::work::{Budget, count_visits};
+
+/// To queue a document takes as long as to visit this many documents.
+const NAME_COST: usize = 4;
+
+/// The documents that a scan lists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Affected {
+    /// Their last check has found siblings or conflicts.
+    Checked,
+    /// They have siblings, which may not have counted as a conflict so far.
+    Contested,
+    WithLeftovers,
+    All,
+}
+
+/// The running scans. Each is named by its documents and their prefix, and has the last name that it has listed.
+#[derive(Debug, Default)]
+pub(super) struct Scans(BTreeMap<(Affected, String), Arc<str>>);
+
+impl Scans {
+    /// Scans one collection, or all of them. An equal scan that is running starts again.
+    pub fn start(&mut self, affected: Affected, collection: Option<&str>) {
+        let prefix = collection.map(|collection| format!("{collection}/")).unwrap_or_default();
+        let after = prefix.as_str().into();
+        self.0.insert((affected, prefix), after);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// True if a scan may still list this document.
+    pub fn may_list(&self, name: &str) -> bool {
+        self.0.iter().any(|((_, prefix), after)| name.starts_with(prefix) && name > &**after)
+    }
+
+    /// True if a scan may still list a document of the collection with this prefix.
+    pub fn may_list_in(&self, prefix: &str) -> bool {
+        self.may_list(prefix) || self.0.values().any(|after| after.starts_with(prefix))
+    }
+}
+
+impl Conflicts {
+    /// Continues the scans for one step. The documents that they list wait for their check.
+    pub(super) fn scan(&mut self, cx: &mut Context<'_>) {
+        let mut budget = Budget::of_step(&cx.config.limits);
+        while budget.is_left()
+            && let Some(((affected, prefix), after)) = self.scans.0.pop_first()
+        {
+            let from = Bound::Excluded(&*after);
+            let names: Box<dyn Iterator<Item = &Arc<str>>> = match affected {
+                Affected::Checked => Box::new(self.documents_from(from)),
+                Affected::Contested => Box::new(cx.state.contested_from(from)),
+                Affected::WithLeftovers => Box::new(cx.state.leftovers_from(from).map(|(name, _)| name)),
+                Affected::All => Box::new(cx.state.names_from(from).map(|(name, _)| name)),
+            };
+            let mut listed = Vec::new();
+            for name in names.take_while(|name| name.starts_with(&prefix)) {
+                count_visits(1);
+                listed.push(name.clone());
+                budget.spend(NAME_COST);
+                if !budget.is_left() {
+                    break;
+                }
+            }
+            let last = listed.last().filter(|_| !budget.is_left());
+            self.scans.0.extend(last.map(|last| ((affected, prefix), last.clone())));
+            if matches!(affected, Affected::Checked | Affected::Contested) {
+                listed.iter().for_each(|name| cx.state.set_stale(name));
+            }
+            self.waiting.extend(listed);
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Compares the documents that the two sides changed. It reads their names in order, in slices.
+
+use std::collections::btree_map::Entry;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use super::cuts::{FOUND_MAX, Found};
+use super::observation::NAMES_MAX;
+use super::{Context, Cuts};
+use crate::crdt::FieldKind;
+use crate::engine::conflicts::collection_of;
+use crate::engine::work::{Budget, count_visits};
+
+/// To look up and remember the conflicts of a document takes as long as to visit this many documents.
+const CONFLICTS_COST: usize = 4;
+
+/// The changes of all members that came back, for the report.
+#[derive(Debug, Default)]
+pub(super) struct Comparison {
+    /// The last name that was read.
+    after: Arc<str>,
+    pub is_done: bool,
+    pub here: u64,
+    pub there: u64,
+    pub both: Sample,
+    /// The changed work documents, such as tasks.
+    pub work: Sample,
+    /// The conflicts between the sides that had no room in [`Cuts::found`].
+    pub further_conflicts: u64,
+}
+
+/// A number of documents, and the first of their names.
+#[derive(Debug, Default)]
+pub(super) struct Sample {
+    pub count: u64,
+    pub names: Vec<String>,
+}
+
+impl Sample {
+    fn add(&mut self, name: &str) {
+        self.count += 1;
+        self.names.extend((self.names.len() < NAMES_MAX).then(|| name.to_owned()));
+    }
+}
+
+impl Cuts {
+    /// Starts the comparison when all changes are known, and continues it until the budget ends.
+    pub(super) fn compare(&mut self, budget: &mut Budget, cx: &Context<'_>) {
+        let conflicts = cx.documents.conflicts;
+        let has_arrived = self.back.values().all(|back| back.has_arrived);
+        if has_arrived && self.searches.is_empty() && self.has_seen_all(!conflicts.is_behind(), cx.now.mono_ms()) {
+            self.comparison.get_or_insert_default();
+        }
+        let Some(comparison) = self.comparison.as_mut().filter(|comparison| !comparison.is_done) else { return };
+        let rest = (Bound::Excluded(&*comparison.after), Bound::Unbounded);
+        let sides = self.back.values().flat_map(|back| [(&back.changed.here, true), (&back.changed.there, false)]);
+        let mut sets = Vec::from_iter(sides.map(|(names, is_here)| (names.range::<str, _>(rest).peekable(), is_here)));
+        let (mut collection, mut is_work) = ("", false);
+        while budget.is_left() {
+            let Some(name) = sets.iter_mut().filter_map(|(names, _)| names.peek().copied()).min() else {
+                comparison.is_done = true;
+                return;
+            };
+            count_visits(1);
+            budget.spend(sets.len());
+            let (mut is_here, mut is_there) = (false, false);
+            for (names, is_of_here) in &mut sets {
+                *(if *is_of_here { &mut is_here } else { &mut is_there }) |= names.next_if_eq(&name).is_some();
+            }
+            comparison.after = name.clone();
+            comparison.here += u64::from(is_here);
+            comparison.there += u64::from(is_there);
+            if collection != collection_of(name) {
+                collection = collection_of(name);
+                let mut fields = cx.documents.schemas.of(collection).0.fields.values();
+                is_work = fields.any(|field| field.kind == FieldKind::Quorum);
+            }
+            if is_work {
+                comparison.work.add(name);
+            }
+            if !(is_here && is_there) {
+                continue;
+            }
+            comparison.both.add(name);
+            budget.spend(CONFLICTS_COST * conflicts.of(name).len().max(1));
+            for conflict in conflicts.of(name).iter().filter(|conflict| conflict.others.is_empty()) {
+                // A full list gets no more entries, so no conflict counts twice.
+                let has_room = self.found.len() < FOUND_MAX;
+                match self.found.entry(conflict.id.clone()) {
+                    Entry::Vacant(entry) if has_room => _ = entry.insert(Found::of(conflict)),
+                    Entry::Vacant(_) => comparison.further_conflicts += 1,
+                    Entry::Occupied(_) => {}
+                }
+            }
+        }
+    }
+}
