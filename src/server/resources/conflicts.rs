@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use folkmoot_contract::{ConflictFilter, Role};
-use folkmoot_core::conflict::dispute::is_dispute;
 use folkmoot_core::conflict::{Conflict, Status};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::rule::Severity;
 use folkmoot_node::data::conflicts::{
     COLLECTION as NOTES, conflict_with_sources, conflicts_of, ledger_of, missing_conflict,
 };
-use folkmoot_node::fleet::knowledge;
 use folkmoot_node::{Resolution, ResolveError, Resolved};
 
 use super::docs::DURABILITY;
@@ -160,21 +158,9 @@ pub(crate) fn by(given: Option<&str>) -> Result<&str, Problem> {
 async fn resolve(req: ApiRequest, body: folkmoot_contract::Resolution) -> HandlerResult {
     let who = req.caller.actor(by(body.by.as_deref())?);
     let resolution = chosen(body)?;
-    check_replacement(&req, &named(&req)?, &resolution).await?;
+    named(&req)?;
     let dry_run = req.params.flag(&DRY_RUN);
     Ok(tell(&req, req.node.conflicts().resolve(req.name(), &resolution, &who, dry_run, req.durability()).await?))
-}
-
-/// A text that replaces the observations of two entities becomes an item of `knowledge`.
-async fn check_replacement(req: &ApiRequest, conflict: &Conflict, resolution: &Resolution) -> HandlerResult<()> {
-    if !is_dispute(&conflict.document) || conflict.others.len() < 2 || req.caller.has_collection(knowledge::COLLECTION)
-    {
-        return Ok(());
-    }
-    match req.node.conflicts().resolve(&conflict.id, resolution, "", true, req.durability()).await?.value.is_string() {
-        true => req.caller.check_all(&format!("{}/", knowledge::COLLECTION)),
-        false => Ok(()),
-    }
 }
 
 fn tell(req: &ApiRequest, resolved: Resolved) -> Raw {

@@ -548,27 +548,3 @@ async fn a_token_cannot_join_or_name_another_service() {
     assert!(refused.status == 403 && !text(&refused).contains("billing"), "{}", text(&refused));
     assert_eq!(register("Blog/two").await.status, 200);
 }
-
-#[tokio::test]
-async fn a_token_for_the_memory_cannot_write_knowledge_by_resolving_a_conflict() {
-    let json_of = |answer: &Answer| serde_json::from_slice::<serde_json::Value>(&answer.body).unwrap();
-    let server = Server::start().await;
-    let holder = server.holder(json!({ "name": "agent", "role": "write", "collections": ["memory"] })).await;
-    for (id, code) in [("a", 4710), ("b", 4711)] {
-        let fact = format!("The door code of the vault is {code}");
-        let entity = json!({ "name": "vault", "entityType": "room", "observations": { "k": fact } });
-        server.json("PUT", &format!("/v1/docs/memory/entities/{id}"), entity).await;
-    }
-    let listed = async {
-        loop {
-            match json_of(&holder.get("/v1/conflicts").await)["items"][0]["id"].as_str() {
-                Some(id) => return format!("/v1/conflicts/{id}/resolve"),
-                None => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        }
-    };
-    let path = tokio::time::timeout(Duration::from_secs(60), listed).await.unwrap();
-    assert_eq!(holder.ask("POST", &path, json!({ "value": "The vault is open" })).await.status, 403);
-    assert_eq!(holder.ask("POST", &path, json!({ "resolver": "discard" })).await.status, 200);
-    assert_eq!(json_of(&server.get("/v1/docs/knowledge").await)["items"], json!([]));
-}
