@@ -31,8 +31,8 @@ impl CommitTimer {
         self.votes_due_us = Some(self.votes_due_us.map_or(at_us, |due_us| due_us.min(at_us)));
     }
 
-    /// Call this after a change that nobody waits for. A sync for each batch of a peer would cost more than all the rest
-    /// of its work, and wear the disk out. The authors have stored their batches already.
+    /// Call this after a change that nobody waits for. A sync for each batch of a peer would cost more than all the
+    /// rest of its work, and wear the disk out. The authors have stored their batches already.
     pub fn touch_lazily(&mut self, members: usize) {
         self.lazy_due_us = Some(self.committed_us + (members as u64 * LAZY_US_EACH).clamp(LAZY_US_MIN, LAZY_US_MAX));
     }
