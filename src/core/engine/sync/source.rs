@@ -74,7 +74,7 @@ impl PartialEq for Group {
 
 impl Eq for Group {}
 
-/// What a comparison compares.
+/// The kind of items in a comparison.
 #[derive(Debug)]
 pub(super) enum Items {
     /// The entries of the two states.
