@@ -51,11 +51,11 @@ bench *args:
     cargo run --profile dist --bin folkmoot-bench -- {{args}}
 
 # Compare with etcd, Redis and NATS, and check all targets (Debian: etcd-server, redis-server, nats-server).
-bench-peers out="docs/testing" *args:
+bench-peers out="docs/internals" *args:
     cargo run --profile dist --bin folkmoot-bench -- peers --out {{out}} {{args}}
 
 # Plot the costs of up to 5 million cells, and of up to 1,000 simulated nodes. Needs 7 GB of memory.
-bench-growth out="docs/testing" *args:
+bench-growth out="docs/internals" *args:
     cargo run --release --bin folkmoot-bench -- growth --out {{out}} {{args}}
 
 # Hold 80 % of the maximum rate of writes on three nodes, then overload them. Needs an idle machine.

@@ -1,4 +1,4 @@
-//! Long runs of three node processes: `folkmoot-bench load` and `folkmoot-bench soak`. `docs/testing/load.md` defines
+//! Long runs of three node processes: `folkmoot-bench load` and `folkmoot-bench soak`. `docs/internals/load.md` defines
 //! their criteria.
 //!
 //! | | |

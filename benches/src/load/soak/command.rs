@@ -27,7 +27,7 @@ use crate::measurement::Measurement;
 /// acknowledged. Each fault must fire its alerts, and no other alert may fire. The command writes the samples and the
 /// plots while it runs.
 ///
-/// The exit code is 9 if a criterion is missed. docs/testing/load.md defines the criteria. A run of less than 90
+/// The exit code is 9 if a criterion is missed. docs/internals/load.md defines the criteria. A run of less than 90
 /// minutes can miss the memory criterion, because the buffers of watches still grow after the warm-up.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
