@@ -52,8 +52,8 @@ pub enum ClusterError {
     CutOff,
     /// The node has begun to leave, but nobody has confirmed its latest writes. It keeps running.
     #[error(
-        "this node has begun to leave, but no other member has confirmed its latest writes. So it keeps running: try \
-         again when it can reach a member, or evict the members that are gone"
+        "this node has begun to leave, but no lasting member has confirmed its latest writes. So it keeps running: \
+         try again when it can reach a member, or evict the members that are gone"
     )]
     Unconfirmed,
     /// A majority still answers.

@@ -93,4 +93,10 @@ impl Members {
         let others = replica.members().present().filter(|member| *member != self.node.inner.id.node);
         replica.membership().has_caught_up().then(|| 1 + others.count())
     }
+
+    /// See [`Cluster::copies_max`].
+    pub fn copies_max(&self) -> Option<usize> {
+        let replica = self.node.inner.replica.read();
+        replica.membership().has_caught_up().then(|| replica.membership().copies_max())
+    }
 }

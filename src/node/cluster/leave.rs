@@ -72,15 +72,24 @@ async fn stop_when_confirmed(inner: &Runtime) -> Result<(), ClusterError> {
     let last = inner.replica.read().state().clock.clone();
     let is_confirmed = || {
         let replica = inner.replica.read();
-        let has_all = |id: NodeId| replica.peers().get(&id).is_some_and(|peer| peer.durable.covers_all(&last));
-        others(&replica).next().is_none() || others(&replica).any(has_all)
+        let has_all = |id: &NodeId| replica.peers().get(id).is_some_and(|peer| peer.durable.covers_all(&last));
+        let heirs = heirs(&replica);
+        heirs.is_empty() || heirs.iter().any(has_all)
     };
+    _ = inner.with_replica(|replica, now| replica.ask_for_reports(&last, now));
     if !inner.wait_until(CONFIRM_MAX, is_confirmed).await {
         inner.leave_calls.fetch_sub(1, Ordering::SeqCst);
         return Err(ClusterError::Unconfirmed);
     }
     inner.stopping.send_replace(true);
     Ok(())
+}
+
+/// The members that may confirm the last writes. An ephemeral one may end together with this node, so it does only if
+/// no other stays.
+fn heirs(replica: &Replica) -> Vec<NodeId> {
+    let (ephemeral, lasting): (Vec<_>, Vec<_>) = others(replica).partition(|id| replica.members().is_ephemeral(id));
+    if lasting.is_empty() { ephemeral } else { lasting }
 }
 
 /// True if this node is a voter, and other members stay.

@@ -41,6 +41,12 @@ impl Cluster {
         self.members.member_count()
     }
 
+    /// The highest `N` that `replicas:N` can reach. All ephemeral members together count as one copy. `None` until this
+    /// node has caught up with its cluster.
+    pub fn copies_max(&self) -> Option<usize> {
+        self.members.copies_max()
+    }
+
     /// Evicts a member, and then rotates the key so that the member cannot come back. The inner result is that of the
     /// rotation.
     pub async fn evict_and_rotate(

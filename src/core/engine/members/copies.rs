@@ -2,6 +2,8 @@
 //!
 //! Peers report their durable ops. In a large cluster, a node may have fewer peers than a write needs. It then asks the
 //! voters, because all members report to them.
+//!
+//! All ephemeral members together count as one disk, because a whole group of such hosts often ends at once.
 
 use super::membership::Context;
 use super::peer::Peer;
@@ -42,8 +44,27 @@ impl<'a> MembershipView<'a> {
             has(&peer.durable)
                 && (peer.link.is_some() || !self.membership.members.get(*node).is_some_and(|member| member.left))
         };
-        usize::from(has(self.durable)) + self.peers.iter().filter(counts).count()
+        let own = has(self.durable).then_some(self.config.expiry.is_ephemeral);
+        let peers = self.peers.iter().filter(counts).map(|(node, _)| self.may_be_ephemeral(node));
+        disks(own.into_iter().chain(peers))
     }
+
+    /// The highest number of copies that a write can get.
+    pub fn copies_max(&self) -> usize {
+        let others = self.membership.members.present().filter(|node| *node != self.own.id.node);
+        disks(others.map(|node| self.may_be_ephemeral(&node)).chain([self.config.expiry.is_ephemeral]))
+    }
+
+    /// The description of a new member can arrive after its first report.
+    fn may_be_ephemeral(&self, node: &NodeId) -> bool {
+        self.membership.members.get(node).is_none_or(|member| member.expiry.is_ephemeral)
+    }
+}
+
+/// Takes a flag for each node, which is true if the node is ephemeral.
+fn disks(nodes: impl Iterator<Item = bool>) -> usize {
+    let (lasting, any_ephemeral) = nodes.fold((0, false), |(lasting, any), it| (lasting + usize::from(!it), any || it));
+    lasting + usize::from(any_ephemeral)
 }
 
 impl Membership {

@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::detector::Liveness;
 use super::eviction::NotLost;
+use super::expiry::Expiry;
 use super::standing::Standing;
 use crate::clock::HybridTime;
 use crate::document::Write;
@@ -185,6 +186,25 @@ fn the_voters_count_the_copies_that_a_writer_cannot_see() {
         world.replica(a).membership().replicated(world.replica(a).own_seq()) <= 1,
         "the count is only about the first write"
     );
+}
+
+#[test]
+fn all_ephemeral_members_together_count_as_one_copy() {
+    let mut world = TestCluster::new(4);
+    for node in [2, 3] {
+        world.nodes[node].replica.config.expiry = Expiry::EPHEMERAL;
+        world.announce(node);
+    }
+    world.settle();
+    let copies = |world: &mut TestCluster, writer: usize| {
+        world.put(writer, "c/x", json!({ "by": writer, "at": world.now.wall_ms }));
+        world.run(3_000);
+        world.replica(writer).membership().replicated(world.replica(writer).own_seq())
+    };
+    assert_eq!([0, 2].map(|writer| copies(&mut world, writer)), [3, 3]);
+    assert_eq!([0, 2].map(|node| world.replica(node).membership().copies_max()), [3, 3]);
+    world.partition(&[0, 1], &[2, 3]);
+    assert_eq!([0, 2].map(|writer| copies(&mut world, writer)), [2, 1]);
 }
 
 /// Node 0 renews a document every 100 ms. The messages to the `late` nodes wait.
