@@ -79,6 +79,12 @@ impl World {
         Some(process.history.as_ref()?.archive.view(process.replica.live()).expect("files in memory do not fail"))
     }
 
+    /// A reader ends the pauses between the requests for missing ops.
+    fn hurry_history(&mut self, host: usize) {
+        let history = self.hosts[host].process.as_mut().and_then(|process| process.history.as_mut());
+        history.into_iter().for_each(|history| history.exchange.hurry());
+    }
+
     pub(super) fn ask_past(&mut self, host: usize, at: HybridTime) {
         // After a fork, no past is the correct one.
         let process = self.hosts[host].process.as_ref().filter(|process| !process.shadow.is_blind());
@@ -144,7 +150,7 @@ impl Simulation {
                 self.driver.world.now_us + FETCH_US,
                 TICK_US / 2,
                 |driver| !could_know_more(&driver.world, host, at),
-                |_| (),
+                |driver| driver.world.hurry_history(host),
             ) {
                 self.driver.world.record_verdict(
                     host,

@@ -163,7 +163,10 @@ impl HistoryThread {
             let Ok(now) = node.replica.read_intact().map(|replica| replica.surroundings(node.now())) else { return };
             match request {
                 Ok(Request::Message { peer, message }) => exchange.handle(archive, peer, &message, &now),
-                Ok(Request::Fetch(reader)) => readers.push(reader),
+                Ok(Request::Fetch(reader)) => {
+                    exchange.hurry();
+                    readers.push(reader);
+                }
                 Ok(Request::Query(selection, from, answer)) => {
                     queries.extend(exchange.query(selection, from).then_some(answer))
                 }

@@ -42,8 +42,8 @@ const QUERIES_MAX: usize = 64;
 /// When the pause between rounds has reached its maximum, a round asks only this many peers, in turn. A gap can stay
 /// open for days: for example, a new node never gets the ops that have already expired on its peers.
 const RETRY_PEERS_MAX: usize = 4;
-/// While the same peers lack the beginning of an old cluster, the pause doubles this many more times. With a patience
-/// of 10 s, the longest pause is 43 minutes.
+/// While the same peers lack the same ops, the pause doubles this many more times. With a patience of 10 s, the longest
+/// pause is 43 minutes. Such ops are common: their writer has ended, and all others got them in a catch-up.
 const DOUBLINGS_MAX: u32 = 8;
 /// The ops before the oldest base help only if none of them has expired. So a round asks only for those of the first
 /// few replicas. If a peer has them, the node asks it for larger portions, of about 250 KB.
@@ -136,7 +136,7 @@ struct Reply {
 /// Fetches missing history from peers, and answers their requests.
 #[derive(Debug, Default)]
 pub struct Exchange {
-    /// The time limit for each message. It is also the longest pause before a failed round is repeated.
+    /// The time limit for each message. It is also the longest pause between rounds, before its doublings.
     patience_ms: u64,
     /// The id of the current request.
     id: u64,
@@ -150,7 +150,8 @@ pub struct Exchange {
     /// The peers at the start of the last round. A peer that has lost its link or has not answered is removed.
     known_peers: Vec<NodeId>,
     pause_ms: u64,
-    next_round_ms: u64,
+    /// The start of the last round. `None` if the next one is due at once.
+    asked_ms: Option<u64>,
     queries: VecDeque<(Selection, HybridTime)>,
     /// The best reply to the current query so far: its history reaches furthest back.
     best: Option<Box<View>>,
@@ -180,6 +181,11 @@ impl Exchange {
         let fits = self.queries.len() < QUERIES_MAX;
         self.queries.extend(fits.then_some((selection, from)));
         fits
+    }
+
+    /// Ends a long pause between rounds. Call this if a reader finds the history incomplete.
+    pub fn hurry(&mut self) {
+        self.doublings = 0;
     }
 
     /// Handles the timeouts and the work that is due.
@@ -219,23 +225,21 @@ impl Exchange {
         let view = archive.outline(now.live.clone());
         let missing = view.to_ask(PROBED_REPLICAS);
         if !self.asked_for.covers(&missing) {
-            (self.pause_ms, self.next_round_ms, self.doublings) = (self.patience_ms / 32, 0, 0);
+            (self.pause_ms, self.asked_ms, self.doublings) = (self.patience_ms / 32, None, 0);
         }
         let linked = BTreeSet::from_iter(&now.peers);
         self.known_peers.retain(|peer| linked.contains(peer));
         if self.known_peers.len() < now.peers.len() {
-            (self.next_round_ms, self.doublings) = (self.next_round_ms.min(now.mono_ms + self.pause_ms), 0);
+            self.hurry();
         }
-        let is_due = !missing.is_empty() && now.mono_ms >= self.next_round_ms;
+        let has_paused =
+            self.asked_ms.is_none_or(|asked_ms| now.mono_ms >= asked_ms + (self.pause_ms << self.doublings));
+        let is_due = !missing.is_empty() && has_paused;
         if is_due {
+            self.doublings = DOUBLINGS_MAX.min(self.doublings + u32::from(self.pause_ms == self.patience_ms));
             self.pause_ms = self.patience_ms.min(2 * self.pause_ms);
-            let lacks_only_beginning = !view.bases.is_empty() && view.gaps_of_bases().is_empty();
-            if lacks_only_beginning && missing.spans().len() >= PROBED_REPLICAS && self.pause_ms == self.patience_ms {
-                self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
-            }
             self.known_peers.clone_from(&now.peers);
-            let pause_ms = self.pause_ms << self.doublings;
-            (self.asked_for, self.next_round_ms) = (missing, now.mono_ms + pause_ms);
+            (self.asked_for, self.asked_ms) = (missing, Some(now.mono_ms));
         }
         is_due
     }

@@ -226,12 +226,15 @@ fn damage_to_any_byte_leaves_a_gap_that_a_peer_fills() {
 }
 
 #[test]
-fn a_gap_that_stays_open_costs_few_requests_but_each_peer_is_asked_again() {
+fn a_gap_that_stays_open_costs_ever_fewer_requests_until_a_reader_asks() {
     let mut host = Host::new(FOREVER, 3);
     host.lose_files();
     let peers: Vec<NodeId> = (0..30).map(|n| ReplicaId::from_bytes(&[n; 48]).node).collect();
     let (mut exchange, mut server) = (Exchange::new(320, 7), Exchange::new(320, 0));
-    let mut round = |number: u64| {
+    let mut round = |number: u64, has_reader: bool| {
+        if has_reader {
+            exchange.hurry();
+        }
         let (now, mut asked) = (Surroundings { peers: peers.clone(), ..host.now(320 * number) }, Vec::new());
         exchange.tick(&host.archive, &now);
         while let Some(Output::Send { peer, message }) = exchange.take_outputs().pop() {
@@ -243,9 +246,13 @@ fn a_gap_that_stays_open_costs_few_requests_but_each_peer_is_asked_again() {
         }
         asked
     };
-    let rounds: Vec<_> = (0..12).map(&mut round).collect();
-    assert_eq!(Vec::from_iter(rounds.iter().map(Vec::len)), [30, 30, 30, 30, 4, 4, 4, 4, 4, 4, 4, 4]);
-    assert!(peers.iter().all(|peer| rounds[4..].concat().contains(peer)));
+    let rounds: Vec<_> = (0..1_000).map(|number| round(number, false)).collect();
+    assert_eq!(Vec::from_iter(rounds[..5].iter().map(Vec::len)), [30, 30, 30, 30, 4]);
+    // The pause doubles from one round to 256.
+    let later = Vec::from_iter((5..1_000).filter(|number| !rounds[*number].is_empty()).map(|number| number - 4));
+    assert_eq!(later, [1, 3, 7, 15, 31, 63, 127, 255, 511, 767]);
+    let rounds: Vec<_> = (1_000..1_008).map(|number| round(number, true)).collect();
+    assert!(rounds.iter().all(|asked| asked.len() == 4) && peers.iter().all(|peer| rounds.concat().contains(peer)));
 }
 
 #[test]
