@@ -21,6 +21,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -96,14 +97,22 @@ impl Sled {
         (0..bytes / USE_BYTES).try_for_each(|_| self.db.contains_key(key).map(drop)).map_err(sled_error)
     }
 
-    /// The number of parts that follow the head of the value under `key`.
-    fn parts(&self, key: &[u8]) -> Result<u32, StoreError> {
+    /// The number of parts that follow the head of the value under `key`. `partless` is a range of keys without a record.
+    /// Few values have parts, and a batch is sorted. So one search for the next part usually serves the whole batch.
+    fn parts(&self, key: &[u8], partless: &mut Range<Vec<u8>>) -> Result<u32, StoreError> {
+        let first = part_key(key, 1);
+        if !partless.contains(&first) {
+            let next = self.db.range(&*first..).keys().next().transpose().map_err(sled_error)?;
+            *partless = first.clone()..next.map_or(vec![u8::MAX], |next| next.to_vec());
+        }
+        if partless.contains(&first) {
+            return Ok(0);
+        }
         let head = self.db.get(key).map_err(sled_error)?;
         Ok(head.and_then(|head| head.first_chunk().map(|count| u32::from_le_bytes(*count))).unwrap_or(0))
     }
 
-    fn split(&self, batch: &mut Batch, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
-        let old_parts = self.parts(key)?;
+    fn split(batch: &mut Batch, key: &[u8], value: Option<&[u8]>, old_parts: u32) {
         let mut parts = 0;
         if let Some(value) = value {
             let (first, rest) = value.split_at(value.len().min(PART_BYTES));
@@ -119,7 +128,6 @@ impl Sled {
             batch.remove(key);
         }
         (parts + 1..=old_parts).for_each(|index| batch.remove(part_key(key, index)));
-        Ok(())
     }
 }
 
@@ -179,9 +187,9 @@ impl Backend for Sled {
     }
 
     fn write(&mut self, writes: &FlatWrites, durability: Durability) -> Result<(), StoreError> {
-        let mut batch = Batch::default();
+        let (mut batch, mut partless) = (Batch::default(), Range::default());
         for (key, value) in writes {
-            self.split(&mut batch, key, value.as_deref())?;
+            Self::split(&mut batch, key, value.as_deref(), self.parts(key, &mut partless)?);
         }
         self.db.apply_batch(batch).map_err(sled_error)?;
         for (key, value) in writes {
