@@ -175,6 +175,7 @@ impl Driver {
                         inputs.push(Input::Forged { replica: claim.replica, seq: claim.seq });
                     }
                 }
+                Output::Check(check) => inputs.push(Input::Checked(check.run())),
                 Output::Emit(event) => self.on_event(host, event),
             }
         }

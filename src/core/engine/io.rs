@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::Incident;
+use super::conflicts::{BrokenRules, RuleCheck};
 use super::consensus::lock::RequestId;
 use super::consensus::{QuorumRequestId, QuorumResult, Voters};
 use super::disk::persist::DiskWrite;
@@ -96,6 +97,8 @@ pub enum Input {
         /// The last seq of the batch.
         seq: u64,
     },
+    /// The result of an [`Output::Check`].
+    Checked(BrokenRules),
     /// The time of the last [`Output::Schedule`] has come. An extra tick at any other time is harmless.
     Tick,
 }
@@ -135,6 +138,8 @@ pub enum Output {
     },
     /// Check this signature when convenient. Pass [`Input::Forged`] if it is wrong.
     Verify(Signed),
+    /// Run this check without the replica, then pass [`Input::Checked`]. The next one comes only after that.
+    Check(Box<RuleCheck>),
     /// Pass this message of a peer to the [`Exchange`](crate::history::archive::Exchange).
     Archive {
         /// The other node.

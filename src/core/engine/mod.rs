@@ -14,7 +14,7 @@
 //! | [`members`] | members, links to them, failure detection, eviction, fencing |
 //! | [`consensus`] | decisions by a majority of the voters |
 //! | [`conflicts`], [`schemas`] | open conflicts and the ledger of resolved ones; schemas and policies in use |
-//! | [`indexes`] | the indexes on fields that schemas declare |
+//! | [`indexes`], [`vms`] | the indexes on fields that schemas declare; the VMs of each worker |
 //! | [`partition`] | reports of finished partitions |
 //! | [`past`] | the link to the archive, and when a past time is final |
 //! | [`audit`] | a hash chain of findings and decisions |
@@ -61,6 +61,7 @@ pub mod session;
 pub mod state;
 pub(crate) mod sync;
 pub mod timing;
+pub mod vms;
 pub(crate) mod wire;
 mod work;
 pub mod write;

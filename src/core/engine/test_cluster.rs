@@ -298,6 +298,7 @@ impl TestCluster {
                     let keys = Ed25519::from_seed(&[99; 32]);
                     assert!(keys.verify(&claim.replica.node, &claim.hash, &claim.signature), "a forged batch");
                 }
+                Output::Check(check) => self.input(node, Input::Checked(check.run())),
                 Output::Schedule { .. } | Output::Archive { .. } => {}
                 Output::Emit(event) => self.nodes[node].events.push(event),
             }

@@ -3,21 +3,16 @@
 //! Such a VM gets no reservation later, because that could fail, or could race with its stop. Instead, a node leaves
 //! its size out of each new right and each new placement.
 
-use folkmoot_core::crdt::FieldKind;
-use folkmoot_core::document::kinds::key_cell;
 use folkmoot_core::engine::Replica;
 
 use super::{Amounts, Capacity, CapacityError};
-use crate::vms::{self, Vm};
+use crate::vms::Vm;
 
 /// The limited resources that running VMs use without a reservation. The VM `thing` is left out.
 pub(super) fn unreserved(replica: &Replica, capacity: &Capacity, thing: &str) -> Amounts {
-    // Most VMs run elsewhere, and one lookup is much faster than reading the document.
-    let token = key_cell("running_under", FieldKind::Max, &capacity.worker);
-    let documents = replica.state().visible_in(vms::COLLECTION);
     let (placements, mut sum) = (capacity.placements().0, Amounts::default());
-    for (name, document) in documents.filter(|(name, it)| it.cell(&token).is_some() && ***name != *thing) {
-        let vm = replica.documents().show(name, document).map(|view| Vm::of(name, &view.fields, Vec::new()));
+    for name in replica.vms().on(&capacity.worker).filter(|name| ***name != *thing) {
+        let vm = replica.view(name).map(|view| Vm::of(name, &view.fields, Vec::new()));
         let Some(size) = vm.filter(|vm| vm.running_on.contains(&capacity.worker)).and_then(|vm| vm.size) else {
             continue;
         };

@@ -9,6 +9,7 @@ use std::time::Duration;
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::conflict::policy::To;
+use folkmoot_core::engine::conflicts::RuleCheck;
 use folkmoot_core::engine::io::Signed;
 use folkmoot_core::engine::keys::Keys;
 use folkmoot_core::engine::message::Message;
@@ -59,6 +60,8 @@ pub(crate) struct Effects {
     pub(super) disk: Disk,
     /// `None` ends the thread.
     pub(super) signed: mpsc::SyncSender<Option<Signed>>,
+    /// The replica waits for the result of one check before it asks for the next.
+    checks: tokio::sync::mpsc::Sender<Box<RuleCheck>>,
     /// The time of the next tick.
     wake_us: watch::Sender<u64>,
     /// The time at which the timer wakes up by itself.
@@ -70,6 +73,7 @@ pub(crate) struct Engines {
     history: HistoryThread,
     disk: DiskThreads,
     signed: mpsc::Receiver<Option<Signed>>,
+    checks: tokio::sync::mpsc::Receiver<Box<RuleCheck>>,
     wake_us: watch::Receiver<u64>,
 }
 
@@ -77,9 +81,10 @@ impl Effects {
     pub fn new(net: Option<net::Handle>, history: (Archiver, HistoryThread)) -> (Self, Engines) {
         let (disk, threads) = Disk::new();
         let (signed, unchecked) = mpsc::sync_channel(signatures::WAITING_MAX);
+        let (checks, due) = tokio::sync::mpsc::channel(1);
         let (wake_us, woken) = watch::channel(0);
-        let effects = Self { net, history: history.0, disk, signed, wake_us, armed_us: AtomicU64::new(0) };
-        (effects, Engines { history: history.1, disk: threads, signed: unchecked, wake_us: woken })
+        let effects = Self { net, history: history.0, disk, signed, checks, wake_us, armed_us: AtomicU64::new(0) };
+        (effects, Engines { history: history.1, disk: threads, signed: unchecked, checks: due, wake_us: woken })
     }
 
     /// Closes the network, and then the store.
@@ -92,7 +97,7 @@ impl Effects {
 }
 
 impl Engines {
-    /// Starts the disk threads, the signature thread and the timer.
+    /// Starts the disk threads, the signature thread, the timer and the checks of rules.
     pub fn start(
         self,
         inner: &Arc<Runtime>,
@@ -100,13 +105,24 @@ impl Engines {
         dir: Option<Arc<DataDir>>,
         keys: Arc<dyn Keys>,
     ) -> io::Result<()> {
-        let Self { history, disk, signed, wake_us } = self;
+        let Self { history, disk, signed, checks, wake_us } = self;
         close_when_broken(inner);
         disk.start(inner, store, dir, history)?;
         let (supervisor, checker) = (&inner.supervisor, Arc::downgrade(inner));
         supervisor.spawn_thread("signatures", Ends::WithNode, move || signatures::check(&checker, &signed, &*keys))?;
         supervisor.spawn("timer", Ends::WithNode, run_timer(Arc::downgrade(inner), wake_us));
+        supervisor.spawn("rules", Ends::WithNode, check_rules(Arc::downgrade(inner), checks));
         Ok(())
+    }
+}
+
+async fn check_rules(inner: std::sync::Weak<Runtime>, mut checks: tokio::sync::mpsc::Receiver<Box<RuleCheck>>) {
+    while let Some(check) = checks.recv().await {
+        match (tokio::task::spawn_blocking(|| check.run()).await, inner.upgrade()) {
+            (Ok(broken), Some(node)) => node.input(Input::Checked(broken)),
+            (Err(error), _) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            _ => return,
+        }
     }
 }
 
@@ -195,6 +211,7 @@ impl Runtime {
             Output::Verify(signed) => {
                 let _ = self.effects.signed.try_send(Some(signed));
             }
+            Output::Check(check) => _ = self.effects.checks.try_send(check),
             Output::Emit(event) => self.on_event(event, replica),
         }
     }

@@ -78,6 +78,7 @@ impl Holder {
             Input::RedoSynced { .. } => ("redo file synced", 0),
             Input::PersistFailed { .. } => ("persist failed", 0),
             Input::Forged { .. } => ("forged", 0),
+            Input::Checked(_) => ("rules checked", 0),
             Input::Tick => ("tick", 0),
         };
         Self::Input { kind, bytes }

@@ -20,8 +20,8 @@ pub const PAIRS_MAX: usize = 1 << 18;
 /// gets 8 steps, enough to compare two fields.
 const PAIRS_STEPS_MAX: u64 = 8 * STEPS_MAX;
 
-/// The maximum number of documents that a rule may read from one collection. Each document takes about 5 µs. At the
-/// limit, the rule blocks the node for two thirds of a second.
+/// The maximum number of documents that a rule may read from one collection. A check copies them all, and each takes
+/// about 5 µs.
 pub const DOCUMENTS_MAX: usize = 1 << 17;
 
 /// The maximum number of cross-document conflicts that are listed for one collection. An extra entry reports how many

@@ -1,11 +1,19 @@
 //! Checks rules over whole collections.
+//!
+//! The replica copies the documents in slices, and keeps the copies up to date until it has all of them. So they show
+//! one moment, and a value that moves between two documents is not seen twice. The caller then evaluates the rules
+//! without the replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::detection::emit_difference;
-use super::{Conflicts, Context, Documents, Finding};
-use crate::conflict::detect::across::{self, Collection};
+use super::{Conflicts, Context, Documents, Finding, collection_of};
+use crate::conflict::Conflict;
+use crate::conflict::detect::across::{self, Collection, DOCUMENTS_MAX};
+use crate::conflict::detector::ConflictDetector;
+use crate::engine::Output;
+use crate::engine::work::{Budget, cost_of, count_visits};
 
 /// The interval between checks of rules over whole collections, in ms. Each check reads all documents of these
 /// collections.
@@ -13,6 +21,76 @@ const ACROSS_MS: u64 = 1_000;
 /// Limits the checks to this number of documents per millisecond, on average. If a check reads more, the next one
 /// starts later. At about 5 µs per document, the checks use at most a twentieth of a core.
 const READ_A_MS: u64 = 10;
+/// To copy a document takes as long as to visit this many documents.
+const COPY_COST: usize = 8;
+
+/// The rules of some collections, with copies of all documents that they read.
+#[derive(Clone, Debug, Default)]
+pub struct RuleCheck {
+    detectors: BTreeMap<Box<str>, Arc<ConflictDetector>>,
+    copies: BTreeMap<Box<str>, Collection>,
+}
+
+/// The result of a [`RuleCheck`].
+#[derive(Clone, Debug, Default)]
+pub struct BrokenRules {
+    by_collection: Vec<(Box<str>, Vec<Arc<Conflict>>)>,
+    /// Each rule reads all of its documents once.
+    reads: usize,
+}
+
+impl RuleCheck {
+    /// Evaluates the rules. This can take half a second for each rule.
+    pub fn run(self) -> BrokenRules {
+        let (mut broken, copies) = (BrokenRules::default(), |collection: &str| self.copies.get(collection));
+        for (collection, detector) in &self.detectors {
+            let read = across::looks_at(detector).chain([&**collection]).filter_map(copies);
+            broken.reads += read.map(Collection::len).sum::<usize>() * detector.rules().len();
+            let found = copies(collection).map(|own| across::across(detector, own, copies)).unwrap_or_default();
+            broken.by_collection.push((collection.clone(), found.into_iter().map(Arc::new).collect()));
+        }
+        broken
+    }
+}
+
+/// The check that is being prepared.
+#[derive(Debug, Default)]
+pub(super) struct Copying {
+    check: RuleCheck,
+    /// The collections that are not copied completely, with the last name that was copied.
+    unread: BTreeMap<Box<str>, Option<Arc<str>>>,
+}
+
+impl Copying {
+    fn copy(&mut self, name: &str, documents: Documents<'_>) {
+        // Take one document more than the limit, so that the rules can detect that the collection is too large.
+        let Some(copies) = self.check.copies.get_mut(collection_of(name)).filter(|it| it.len() <= DOCUMENTS_MAX) else {
+            return;
+        };
+        match documents.view(name) {
+            Some(view) => copies.insert(name.to_owned(), view.fields),
+            None => copies.remove(name),
+        };
+    }
+
+    fn step(&mut self, documents: Documents<'_>) {
+        let mut budget = Budget::of_step(&documents.config.limits);
+        while budget.is_left()
+            && let Some((collection, after)) = self.unread.pop_first()
+        {
+            for (name, document) in documents.state.visible(&format!("{collection}/"), after.as_deref()) {
+                count_visits(1);
+                self.copy(name, documents);
+                budget.spend(COPY_COST * cost_of(document));
+                if !budget.is_left() {
+                    let has_room = self.check.copies.get(&collection).is_some_and(|it| it.len() <= DOCUMENTS_MAX);
+                    self.unread.extend(has_room.then(|| (collection, Some(name.clone()))));
+                    break;
+                }
+            }
+        }
+    }
+}
 
 impl Conflicts {
     /// Marks all collections whose rules read the collection `changed`. These rules must be checked again.
@@ -24,40 +102,57 @@ impl Conflicts {
         self.due.extend(lookers);
     }
 
-    /// The time of the next check, in µs.
+    /// Keeps the copies up to date.
+    pub(super) fn copy_again(&mut self, changed: &[Arc<str>], cx: &Context<'_>) {
+        let Some(mut copying) = self.copying.take() else { return };
+        changed.iter().for_each(|name| copying.copy(name, self.reader(cx)));
+        self.copying = Some(copying);
+    }
+
+    /// The time of the next step, in µs.
     pub(in crate::engine) fn across_due_us(&self) -> u64 {
-        if self.due.is_empty() { u64::MAX } else { self.look_at_ms * 1_000 }
+        match self.copying {
+            Some(_) => 0,
+            None if self.due.is_empty() || self.checks_ended < self.checks_begun => u64::MAX,
+            None => self.look_at_ms * 1_000,
+        }
     }
 
     pub(in crate::engine) fn detect_across_if_due(&mut self, cx: &mut Context<'_>) {
         if cx.now.mono_us < self.across_due_us() {
             return;
         }
-        let mut read = 0;
+        let mut copying = self.copying.take().unwrap_or_else(|| self.begin_check(cx));
+        copying.step(self.reader(cx));
+        match copying.unread.is_empty() {
+            true => cx.out.push(Output::Check(Box::new(copying.check))),
+            false => self.copying = Some(copying),
+        }
+    }
+
+    fn begin_check(&mut self, cx: &Context<'_>) -> Copying {
+        let mut copying = Copying::default();
         for collection in std::mem::take(&mut self.due) {
             let detector = cx.schemas.detector(&collection);
-            let own = self.reader(cx).collection(&collection);
-            let others: BTreeMap<&str, Collection> =
-                across::looks_at(&detector).map(|other| (other, self.reader(cx).collection(other))).collect();
-            // Each rule reads all of these documents once.
-            read += (own.len() + others.values().map(Collection::len).sum::<usize>()) * detector.rules().len().max(1);
-            let found = across::across(&detector, &own, |other| others.get(other));
-            let found = found.into_iter().map(Arc::new).collect();
+            for read in across::looks_at(&detector).chain([&*collection]) {
+                copying.check.copies.insert(read.into(), Collection::new());
+                copying.unread.insert(read.into(), None);
+            }
+            copying.check.detectors.insert(collection, detector);
+        }
+        self.checks_begun += 1;
+        copying
+    }
+
+    pub(in crate::engine) fn on_checked(&mut self, broken: BrokenRules, cx: &mut Context<'_>) {
+        for (collection, found) in broken.by_collection {
+            // The schema may have lost its rules during the check.
+            let found = if across::has_rules(&cx.schemas.detector(&collection)) { found } else { Vec::new() };
             let difference = self.put_across(collection.clone(), found);
             emit_difference(&difference, cx.out);
             self.findings.push_back(Finding::Across(collection, difference));
         }
-        self.looks += 1;
-        self.look_at_ms = cx.now.mono_ms() + ACROSS_MS.max(read as u64 / READ_A_MS);
-    }
-}
-
-impl<'a> Documents<'a> {
-    fn collection(&self, collection: &str) -> Collection {
-        let documents = self.state.visible_in(collection);
-        let shown =
-            documents.filter_map(|(name, document)| Some((name.to_string(), self.show(name, document)?.fields)));
-        // Take one document more than the limit, so that the rules can detect that the collection is too large.
-        shown.take(across::DOCUMENTS_MAX + 1).collect()
+        self.checks_ended = self.checks_begun;
+        self.look_at_ms = cx.now.mono_ms() + ACROSS_MS.max(broken.reads as u64 / READ_A_MS);
     }
 }

@@ -65,6 +65,7 @@ impl Conflicts {
         if !due.is_empty() {
             self.detect_in_due(due, cx);
         }
+        self.copy_again(changed, cx);
         self.record_siblings(cx);
         self.ledger.count_overruled();
     }
@@ -242,15 +243,20 @@ impl<'a> Documents<'a> {
         Detection { conflicts, steps: STEPS_PER_BYTE * document.live_bytes() as u64, ..Detection::default() }
     }
 
-    /// The conflicts that a new policy would change. Each pair holds a conflict before and after the change. The new
-    /// policy takes precedence over the existing ones.
-    pub fn preview(&self, policy: Policy) -> Vec<(Conflict, Conflict)> {
-        let policies = self.schemas.policies().with_first(policy);
-        let mut changed = Vec::new();
-        let names = self.conflicts.documents_from(Bound::Unbounded);
+    /// What a new policy would change in some documents after `after`. It takes precedence over the existing policies.
+    pub fn preview(&self, policy: &Policy, after: Option<&str>) -> PreviewSlice {
+        let policies = self.schemas.policies().with_first(policy.clone());
+        let (mut slice, mut portion) = (PreviewSlice::default(), Portion::new(self.config.limits.checked_at_once));
+        let names = self.conflicts.documents_from(after.map_or(Bound::Unbounded, Bound::Excluded));
         for name in names.filter(|name| !Property::System.holds_for(collection_of(name))) {
+            if portion.is_full() {
+                return slice;
+            }
+            slice.last = Some(name.clone());
+            slice.conflicts += self.conflicts.of(name).iter().filter(|conflict| conflict.field.is_some()).count();
             let detector = self.schemas.detector(collection_of(name));
             let Some(mut view) = self.state.document(name).and_then(|document| self.merged(name, document)) else {
+                portion.add(0);
                 continue;
             };
             let spent = Spent::default();
@@ -259,10 +265,23 @@ impl<'a> Documents<'a> {
             suggest(self.schemas.advisor().map(Arc::as_ref), &mut then);
             let now = self.conflicts.of(name).iter();
             let pairs = now.filter_map(|now| Some((&**now, then.iter().find(|then| then.id == now.id)?)));
-            changed.extend(pairs.filter(|(now, then)| now != then).map(|(now, then)| (now.clone(), then.clone())));
+            let changed = pairs.filter(|(now, then)| now != then);
+            slice.changed.extend(changed.map(|(now, then)| (now.clone(), then.clone())));
+            portion.add(spent.steps());
         }
-        changed
+        PreviewSlice { last: None, ..slice }
     }
+}
+
+/// A part of the preview of a policy.
+#[derive(Debug, Default)]
+pub struct PreviewSlice {
+    /// Each pair holds a conflict before and after the change.
+    pub changed: Vec<(Conflict, Conflict)>,
+    /// The number of conflicts of fields in these documents.
+    pub conflicts: usize,
+    /// The next slice begins after this document. `None` at the end.
+    pub last: Option<Arc<str>>,
 }
 
 pub(super) fn emit_difference(difference: &Difference, out: &mut Outbox) {

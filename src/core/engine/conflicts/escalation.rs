@@ -17,6 +17,7 @@ use crate::document::{Address, Sibling, Write};
 use crate::engine::Now;
 use crate::engine::arrivals::Arrivals;
 use crate::engine::members::MembershipView;
+use crate::engine::work::count_visits;
 
 /// The collection of notes about conflicts.
 pub const COLLECTION: &str = "conflicts";
@@ -24,6 +25,8 @@ pub const COLLECTION: &str = "conflicts";
 const LOOK_MS: u64 = 1_000;
 /// The maximum number of conflicts to escalate in one check. The next check escalates the rest.
 const AT_ONCE: usize = 64;
+/// The maximum number of conflicts that one check looks at. The next check goes on from there.
+const VISITED_AT_ONCE: usize = 1_024;
 /// The status in the note about an escalated conflict.
 pub const ESCALATED: &str = "escalated";
 
@@ -32,6 +35,8 @@ impl Conflicts {
     pub(in crate::engine) fn note_escalations(&mut self, now: Now) {
         if now.mono_ms() >= self.escalated_ms + LOOK_MS {
             self.escalated_ms = now.mono_ms();
+            let last = self.escalating().nth(VISITED_AT_ONCE - 1).map(|conflict| conflict.id.as_str().into());
+            self.escalated_until = last;
         }
     }
 }
@@ -44,19 +49,17 @@ impl<'a> Documents<'a> {
         arrivals: &Arrivals,
         now: Now,
     ) -> Vec<Conflict> {
-        // Only policies escalate. Without a policy, do not search all conflicts every second.
-        if now.mono_ms() < self.conflicts.escalated_ms + LOOK_MS || self.schemas.policies().is_empty() {
+        if now.mono_ms() < self.conflicts.escalated_ms + LOOK_MS {
             return Vec::new();
         }
         // A resolution may be on its way to this node.
         let Some(now) = membership.synced(now) else { return Vec::new() };
         let late = |conflict: &&Conflict| {
-            let escalate = conflict.escalate.filter(|_| conflict.escalated.is_none());
-            escalate.is_some_and(|escalate| {
-                self.waited_ms(conflict, arrivals, now).is_some_and(|ms| ms >= escalate.after_ms)
-            })
+            count_visits(1);
+            let waited_ms = self.waited_ms(conflict, arrivals, now);
+            conflict.escalate.zip(waited_ms).is_some_and(|(escalate, waited_ms)| waited_ms >= escalate.after_ms)
         };
-        let mut due = self.conflicts.within().filter(late).take(AT_ONCE).peekable();
+        let mut due = self.conflicts.escalating().take(VISITED_AT_ONCE).filter(late).take(AT_ONCE).peekable();
         if due.peek().is_none() || !membership.leads() { Vec::new() } else { due.cloned().collect() }
     }
 

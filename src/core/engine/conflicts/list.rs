@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::Documents;
+use super::across::Copying;
 use super::scans::Scans;
 use crate::conflict::detector::Settlement;
 use crate::conflict::{Conflict, Status, dispute};
@@ -37,8 +38,14 @@ pub struct Conflicts {
     pub(super) due: BTreeSet<Box<str>>,
     /// The time of the next check of rules across documents.
     pub(super) look_at_ms: u64,
-    /// The number of checks of rules across documents so far.
-    pub(super) looks: u64,
+    pub(super) copying: Option<Copying>,
+    /// The numbers of these checks so far. At most one is running.
+    pub(super) checks_begun: u64,
+    pub(super) checks_ended: u64,
+    /// The conflicts that a policy will escalate when they have waited for long enough.
+    escalating: ById,
+    /// The next search for overdue conflicts begins after this id.
+    pub(super) escalated_until: Option<Box<str>>,
     /// The time of the last search for overdue conflicts, in ms.
     pub(super) escalated_ms: u64,
     pub(super) ledger: Ledger,
@@ -71,15 +78,16 @@ pub(in crate::engine) enum Finding {
 pub struct Progress {
     /// See [`Conflicts::is_behind`].
     pub is_behind: bool,
-    /// Rules across documents wait for their next check.
+    /// Rules across documents wait for their next check, or for its result.
     is_due: bool,
-    looks: u64,
+    checks_begun: u64,
+    checks_ended: u64,
 }
 
 impl Progress {
     /// True if the list reflects all changes that were made before `earlier`, also for the rules across documents.
     pub fn covers(&self, earlier: &Self) -> bool {
-        !self.is_behind && (!self.is_due || self.looks > earlier.looks)
+        !self.is_behind && (!self.is_due || self.checks_ended > earlier.checks_begun)
     }
 }
 
@@ -158,6 +166,11 @@ impl Conflicts {
         index.map(|index| above(index, after)).into_iter().flatten().filter(move |conflict| conflict.status == status)
     }
 
+    /// The conflicts that may become overdue, from where the last search has ended.
+    pub(super) fn escalating(&self) -> impl Iterator<Item = &Conflict> {
+        above(&self.escalating, self.escalated_until.as_deref())
+    }
+
     /// The number of conflicts that wait for a decision.
     pub fn undecided_len(&self) -> usize {
         self.undecided.values().map(|index| index.len()).sum()
@@ -180,7 +193,9 @@ impl Conflicts {
 
     /// How far the checks have come.
     pub fn progress(&self) -> Progress {
-        Progress { is_behind: self.is_behind(), is_due: !self.due.is_empty(), looks: self.looks }
+        let (checks_begun, checks_ended) = (self.checks_begun, self.checks_ended);
+        let is_due = !self.due.is_empty() || checks_ended < checks_begun;
+        Progress { is_behind: self.is_behind(), is_due, checks_begun, checks_ended }
     }
 
     /// Like [`Conflicts::is_behind`], for the collection whose names start with `prefix`.
@@ -240,7 +255,10 @@ impl Conflicts {
         let enter = |conflict: Arc<Conflict>| {
             let id = conflict.id.as_str();
             let earlier = self.by_id.insert(id.into(), conflict.clone());
-            self.undecided.values_mut().for_each(|index| drop(index.remove(id)));
+            self.undecided.values_mut().chain([&mut self.escalating]).for_each(|index| drop(index.remove(id)));
+            if conflict.escalate.is_some() && conflict.escalated.is_none() {
+                self.escalating.insert(id.into(), conflict.clone());
+            }
             if conflict.status.waits() {
                 self.undecided.entry(conflict.status).or_default().insert(id.into(), conflict.clone());
             }
@@ -253,7 +271,7 @@ impl Conflicts {
             kept.is_some_and(|kept| Arc::ptr_eq(kept, conflict))
         };
         let ended: Vec<Arc<Conflict>> = before.into_iter().filter(is_over).collect();
-        for index in self.undecided.values_mut().chain([&mut self.by_id]) {
+        for index in self.undecided.values_mut().chain([&mut self.by_id, &mut self.escalating]) {
             ended.iter().for_each(|conflict| drop(index.remove(conflict.id.as_str())));
         }
         Difference { found, ended }

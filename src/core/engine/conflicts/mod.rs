@@ -21,6 +21,8 @@ mod siblings;
 #[cfg(test)]
 mod tests;
 
+pub use across::{BrokenRules, RuleCheck};
+pub use detection::PreviewSlice;
 pub use list::{Conflicts, Progress};
 pub(super) use list::{Context, Difference, Finding};
 pub use reading::Documents;

@@ -7,7 +7,7 @@ use serde_json::{Value as Json, json};
 use crate::conflict::Conflict;
 use crate::document::{Edit, Write};
 use crate::engine::test_cluster::TestCluster;
-use crate::engine::{Awaited, Input};
+use crate::engine::{Awaited, Input, Limits};
 use crate::history::ledger::LedgerOutcome;
 
 /// Activates a policy on both nodes.
@@ -252,4 +252,37 @@ fn the_ledger_marks_the_hidden_value_of_a_json_field_as_overruled() {
         let entries: Vec<_> = ledger.iter().map(|(_, entry)| (entry.value.clone(), ledger.outcome(entry).0)).collect();
         assert_eq!(entries, [(json!({ "role": lost }).to_string(), crate::history::ledger::LedgerOutcome::Overruled)]);
     }
+}
+
+#[test]
+fn a_value_that_moves_during_a_check_is_not_seen_twice() {
+    let mut world = TestCluster::with_limits(1, Limits { visited_at_once: 1, ..Limits::default() });
+    world.put(0, "schemas/hosts", json!({ "definition": { "rules": [{ "name": "address", "exclusive": "ip" }] } }));
+    world.run(3_000);
+    (1..=4).for_each(|n| world.put(0, &format!("hosts/{n}"), json!({ "ip": n })));
+    world.input(0, Input::Tick);
+    assert!(world.replica(0).conflicts().copying.is_some());
+    world.put(0, "hosts/1", json!({ "ip": 5 }));
+    world.put(0, "hosts/4", json!({ "ip": 1 }));
+    world.run(3_000);
+    assert_eq!(world.replica(0).tally().conflicts_detected, 0);
+    world.put(0, "hosts/2", json!({ "ip": 1 }));
+    world.run(3_000);
+    assert_eq!(Vec::from_iter(world.replica(0).conflicts().iter().flat_map(|it| &it.others)), ["hosts/4"]);
+}
+
+#[test]
+fn an_overdue_conflict_is_escalated_behind_thousands_that_still_wait() {
+    let mut world = TestCluster::new(2);
+    let rule = |field: &str, after_ms: u64| json!({ "name": field, "fields": [field], "resolver": "manual", "escalate": { "to": "freeze", "after_ms": after_ms } });
+    world.put(0, "policies/p", json!({ "definition": { "rules": [rule("slow", 3_600_000), rule("fast", 5_000)] } }));
+    world.settle();
+    world.partition(&[0], &[1]);
+    for (node, n) in (0..2).flat_map(|node| (0..2_520).map(move |n| (node, n))) {
+        world.set(node, &format!("c/{n}"), if n < 20 { "fast" } else { "slow" }, node);
+    }
+    world.heal();
+    world.run(20_000);
+    let escalated = world.replica(0).conflicts().iter().filter(|conflict| conflict.escalated.is_some());
+    assert_eq!(Vec::from_iter(escalated.map(|conflict| conflict.field.as_deref())), [Some("fast"); 20]);
 }

@@ -12,14 +12,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value as Json;
-
 use super::member::{self, ABSENT_MS, Departure};
 use super::membership::Context;
 use super::{Membership, MembershipView};
 use crate::clock::NodeId;
-use crate::document::{Address, Edit, Write};
+use crate::document::{Address, DocumentView, Edit, Write};
 use crate::engine::conflicts::Documents;
+use crate::engine::vms::VmIndex;
 use crate::engine::{Mutant, Now};
 
 /// A voter records its count at this interval, or four times until the expiry if that is more often.
@@ -28,7 +27,7 @@ const RECORD_MS_MAX: u64 = 3_600_000;
 const TURN_MS: u64 = 1_000;
 /// A longer pause between two counts means that this process was frozen.
 const STEP_MS_MAX: u64 = 2_000;
-/// The pause after a member could not expire, because each attempt reads all VMs.
+/// The pause after a member could not expire, because each attempt reads all workers with VMs.
 const AGAIN_MS: u64 = 10_000;
 /// The number of documents in one write.
 const WRITTEN_AT_ONCE: usize = 64;
@@ -131,19 +130,13 @@ impl MembershipView<'_> {
 
 impl Documents<'_> {
     /// The names of the workers and the hosts on which a VM may run.
-    fn hosts_of_vms(&self) -> BTreeSet<String> {
-        let mut names = BTreeSet::new();
-        for view in self.state.visible_in("vms").filter_map(|(name, document)| self.show(name, document)) {
-            let running = view.fields.get("running_on").and_then(Json::as_array).into_iter().flatten();
-            names.extend(running.chain(view.fields.get("host")).filter_map(Json::as_str).map(str::to_owned));
-        }
-        let node_of = |worker: &String| {
-            let automatic = self.view(&format!("workers/{worker}"))?.fields.remove("automatic")?;
-            automatic["node"].as_str().map(str::to_owned)
+    fn hosts_of_vms(&self, vms: &VmIndex) -> BTreeSet<String> {
+        let node_of = |worker: &str| {
+            let (document, schema) = (self.state.document(&format!("workers/{worker}"))?, self.schemas.of("workers").0);
+            let view = DocumentView::of_fields(document, schema, &self.state.replica_table, &|it| it == "automatic")?;
+            view.fields.get("automatic")?["node"].as_str().map(str::to_owned)
         };
-        let nodes = Vec::from_iter(names.iter().filter_map(node_of));
-        names.extend(nodes);
-        names
+        vms.workers().map(str::to_owned).chain(vms.workers().filter_map(node_of)).collect()
     }
 }
 
@@ -152,9 +145,10 @@ pub(in crate::engine) fn plan(
     due: &[(NodeId, Absence)],
     membership: MembershipView<'_>,
     documents: Documents<'_>,
+    vms: &VmIndex,
 ) -> (Vec<(Address, Write)>, bool) {
     let any_expires = due.iter().any(|(_, absence)| *absence == Absence::Expired);
-    let hosts = if any_expires { documents.hosts_of_vms() } else { BTreeSet::new() };
+    let hosts = if any_expires { documents.hosts_of_vms(vms) } else { BTreeSet::new() };
     let (stays, written): (Vec<_>, Vec<_>) = due.iter().partition(|(node, absence)| {
         *absence == Absence::Expired && membership.members().get(node).is_some_and(|it| hosts.contains(&it.name))
     });

@@ -1,5 +1,7 @@
 //! Passes changed documents to the parts that depend on them.
 
+use std::sync::Arc;
+
 use super::lend;
 use crate::clock::NodeId;
 use crate::document::DocumentView;
@@ -10,6 +12,7 @@ use crate::engine::members::fence::Fences;
 use crate::engine::members::member::Member;
 use crate::engine::members::{fence, member};
 use crate::engine::schemas::{ADVISOR, ADVISOR_MODEL, POLICIES, Schemas, ToCheck};
+use crate::engine::vms::{self, VmIndex};
 use crate::engine::{Event, Now, Replica, conflicts, schemas};
 
 impl Replica {
@@ -33,6 +36,11 @@ impl Replica {
         &self.conflicts
     }
 
+    /// The VMs, by their workers.
+    pub fn vms(&self) -> &VmIndex {
+        &self.vms
+    }
+
     /// The indexes that the schemas declare.
     pub fn indexes(&self) -> &Indexes {
         &self.indexes
@@ -45,7 +53,9 @@ impl Replica {
 
     /// Reads all documents that the engine itself uses. Runs when the node starts.
     pub(super) fn reread_system_documents(&mut self, now: Now) {
-        for collection in [member::COLLECTION, schemas::COLLECTION, POLICIES, ADVISOR, fence::COLLECTION] {
+        for collection in
+            [member::COLLECTION, schemas::COLLECTION, POLICIES, ADVISOR, fence::COLLECTION, vms::COLLECTION]
+        {
             let names: Vec<_> = self.state.collection(collection).map(|(name, _)| name.clone()).collect();
             names.iter().for_each(|name| drop(self.reread(name, now)));
         }
@@ -81,7 +91,7 @@ impl Replica {
 
     /// Reads a changed document, if the engine uses it. Returns the documents that must now be checked for conflicts
     /// again.
-    fn reread(&mut self, name: &str, now: Now) -> ToCheck {
+    fn reread(&mut self, name: &Arc<str>, now: Now) -> ToCheck {
         match split_name(name) {
             Some((member::COLLECTION, id)) => {
                 id.parse().into_iter().for_each(|node| self.reread_member(node, name, now));
@@ -97,6 +107,10 @@ impl Replica {
                 self.schemas.declare(collection, self.view(name));
                 self.indexes.declare(collection, &mut lend!(indexes, self));
                 ToCheck::Collection(collection.to_owned())
+            }
+            Some((vms::COLLECTION, _)) => {
+                self.vms.reread(name, &self.state, &self.schemas);
+                ToCheck::Nothing
             }
             Some((POLICIES, policy)) => {
                 self.schemas.set_policy(policy, self.view(name));

@@ -54,6 +54,7 @@ use super::schemas::Schemas;
 use super::session::Sessions;
 use super::state::State;
 use super::sync::Synchronizer;
+use super::vms::VmIndex;
 use super::write::LocalWrites;
 use super::{Config, Incident, Input, Loaded, Mutant, Now, Output};
 use crate::clock::{ClusterId, HybridClock, NodeId, ReplicaId, Slot};
@@ -88,6 +89,7 @@ pub struct Replica {
     schemas: Schemas,
     conflicts: Conflicts,
     indexes: Indexes,
+    vms: VmIndex,
     audit: Audit,
     cuts: Cuts,
     clock_reports: ClockReports,
@@ -137,6 +139,7 @@ impl Replica {
             schemas: Schemas::default(),
             conflicts: Conflicts::new(ledger),
             indexes: Indexes::default(),
+            vms: VmIndex::default(),
             audit: Audit::load(own.keys.clone(), audit),
             cuts: Cuts::default(),
             clock_reports: ClockReports::default(),
@@ -195,6 +198,7 @@ impl Replica {
                     self.out.raise(Incident::Forged { replica: (&replica).into(), seq }, now);
                 }
             }
+            Input::Checked(broken) => self.detect(now, |conflicts, cx| conflicts.on_checked(broken, cx)),
             Input::Tick => self.on_tick(now),
         }
         // Local writes skip this step. They move only one entry of the clock, so the next digest is still cheap.

@@ -108,7 +108,7 @@ impl Replica {
             }
             OwnWrite::Gate => _ = write(self, edit_self(gate::opening())),
             OwnWrite::Absences(due) => {
-                let (writes, any_stays) = expiry::plan(due, self.membership(), self.documents());
+                let (writes, any_stays) = expiry::plan(due, self.membership(), self.documents(), &self.vms);
                 if !write(self, writes) || any_stays {
                     self.membership.delay_absences(now);
                 }

@@ -187,6 +187,15 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.end_part("new policy");
     meter.define("schemas/things", json!({ "fields": { "w": { "type": "lww", "default": 1 } } }));
     meter.end_part("new default");
+    let rule = json!({ "name": "r", "resolver": "manual", "escalate": { "to": "freeze", "after_ms": 3_600_000 } });
+    meter.define("policies/p", json!({ "rules": [rule] }));
+    assert!(meter.world.replica(0).conflicts().within().all(|conflict| conflict.escalate.is_some()));
+    (0..50).for_each(|_| meter.advance(100));
+    meter.end_part("conflicts that wait for their escalation");
+    meter.define("schemas/things", json!({ "rules": [{ "name": "unique", "exclusive": "v" }] }));
+    meter.run_until(10, |world| world.replica(0).conflicts().iter().any(|conflict| !conflict.others.is_empty()));
+    meter.end_part("rule over a collection");
+    meter.define("schemas/things", json!({}));
 
     // The time of the test hardly moves. So one batch, and one lazy commit of the peer, would hold all deletions.
     for first in (2..size / 2).step_by(50) {

@@ -8,7 +8,6 @@ use folkmoot_core::conflict::dispute::is_dispute;
 use folkmoot_core::conflict::policies::PREVIEWED;
 use folkmoot_core::conflict::{Conflict, Policy};
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::{Address, path};
 use folkmoot_core::history::ledger::{Entry, LedgerOutcome};
 use folkmoot_fleet::Host;
@@ -83,24 +82,21 @@ impl Conflicts {
     /// Shows what would change if `policy` had the highest priority. Lists the current conflicts that would get a
     /// different rule, resolver, value or status. `after` and `limit` select the page.
     pub fn preview(&self, policy: Policy, after: Option<&str>, limit: usize) -> PolicyPreview {
-        let replica = self.node.inner.replica.read();
-        let may_settle = |conflict: &&Conflict| {
-            conflict.field.is_some() && !Property::System.holds_for(collection_of(&conflict.document))
-        };
-        let of = replica.conflicts().within().filter(may_settle).count();
-        let versions: Vec<String> =
-            replica.schemas().policies().iter().map(|(name, version, _)| format!("{name}@{version}/")).collect();
-        let mut changed = Vec::new();
-        for (now, mut then) in replica.documents().preview(policy) {
-            // An escalated conflict stays escalated if the previewed policy also asks for escalation.
-            if let (Some(to), Some(_)) = (now.escalated, then.escalate) {
-                then.escalate(to);
-            }
-            if differ(&now, &then, &versions) {
-                changed.push((now, then));
+        let versions: Vec<String> = self.policies().iter().map(|it| format!("{}@{}/", it.name, it.version)).collect();
+        let read = |after: Option<&str>| self.node.inner.replica.read().documents().preview(&policy, after);
+        let (mut changed, mut of) = (Vec::new(), 0);
+        for slice in std::iter::successors(Some(read(None)), |slice| Some(read(Some(slice.last.as_ref()?)))) {
+            of += slice.conflicts;
+            for (now, mut then) in slice.changed {
+                // An escalated conflict stays escalated if the previewed policy also asks for escalation.
+                if let (Some(to), Some(_)) = (now.escalated, then.escalate) {
+                    then.escalate(to);
+                }
+                if differ(&now, &then, &versions) {
+                    changed.push((now, then));
+                }
             }
         }
-        drop(replica);
         changed.sort_by(|(a, _), (b, _)| a.id.cmp(&b.id));
         let count = changed.len() as u64;
         let later = changed.into_iter().filter(|(now, _)| after.is_none_or(|after| now.id.as_str() > after));

@@ -1,0 +1,89 @@
+//! Finds the VMs of a worker without a visit of all VMs. Each reservation needs that, and so does each expiry of a member.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde_json::Value as Json;
+
+use super::schemas::Schemas;
+use super::state::State;
+use crate::document::DocumentView;
+
+pub(super) const COLLECTION: &str = "vms";
+const FIELDS: [&str; 2] = ["host", "running_on"];
+
+/// The workers on which each VM may run: its host, and all that have not reported its stop.
+#[derive(Debug, Default)]
+pub struct VmIndex {
+    by_worker: BTreeMap<Arc<str>, BTreeSet<Arc<str>>>,
+    by_vm: BTreeMap<Arc<str>, Box<[Arc<str>]>>,
+}
+
+impl VmIndex {
+    /// The names of the documents of the VMs that may run on this worker.
+    pub fn on(&self, worker: &str) -> impl Iterator<Item = &Arc<str>> {
+        self.by_worker.get(worker).into_iter().flatten()
+    }
+
+    /// The workers on which some VM may run.
+    pub(super) fn workers(&self) -> impl Iterator<Item = &str> {
+        self.by_worker.keys().map(|worker| &**worker)
+    }
+
+    /// Call this after the document of a VM has changed.
+    pub(super) fn reread(&mut self, vm: &Arc<str>, state: &State, schemas: &Schemas) {
+        let (schema, is_wanted) = (schemas.of(COLLECTION).0, |field: &str| FIELDS.contains(&field));
+        let view =
+            state.document(vm).and_then(|it| DocumentView::of_fields(it, schema, &state.replica_table, &is_wanted));
+        let values = view.iter().flat_map(|view| view.fields.values());
+        let values = values.flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
+        let workers: BTreeSet<&str> = values.filter_map(Json::as_str).collect();
+        if self.by_vm.get(vm).into_iter().flatten().map(|worker| &**worker).eq(workers.iter().copied()) {
+            return;
+        }
+        for worker in self.by_vm.remove(vm).unwrap_or_default() {
+            if self.by_worker.get_mut(&worker).is_some_and(|vms| vms.remove(vm) && vms.is_empty()) {
+                self.by_worker.remove(&worker);
+            }
+        }
+        let enter = |worker: &str| {
+            let entry = self.by_worker.entry(worker.into());
+            let shared = entry.key().clone();
+            entry.or_default().insert(vm.clone());
+            shared
+        };
+        let workers: Box<[_]> = workers.into_iter().map(enter).collect();
+        self.by_vm.extend((!workers.is_empty()).then(|| (vm.clone(), workers)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::document::{Edit, Write};
+    use crate::engine::test_cluster::TestCluster;
+
+    #[test]
+    fn the_index_follows_moves_deletions_catch_ups_and_restarts() {
+        let mut world = TestCluster::new(2);
+        let on = |world: &TestCluster, node, worker| {
+            Vec::from_iter(world.replica(node).vms().on(worker).map(ToString::to_string)).join(" ")
+        };
+        world.partition(&[0], &[1]);
+        for (vm, workers) in [("a", json!(["ash"])), ("b", json!(["ash", "oak"])), ("c", json!(["elm"]))] {
+            world.put(0, &format!("vms/{vm}"), json!({ "running_on": workers, "note": "fir" }));
+        }
+        world.edit(0, "vms/b", Edit::Remove { field: "running_on".into(), value: json!("ash") });
+        world.write(0, "vms/c", Write::Delete);
+        world.heal();
+        world.settle();
+        for round in 0..2 {
+            for node in 0..2 {
+                assert_eq!(["ash", "oak"].map(|worker| on(&world, node, worker)), ["vms/a", "vms/b"], "{round}");
+                assert_eq!(Vec::from_iter(world.replica(node).vms().workers()), ["ash", "oak"]);
+                world.restart(node, None);
+            }
+        }
+    }
+}
