@@ -644,30 +644,14 @@ pub mod server {
 /// The pages with Rust examples. `cargo test --doc` compiles these examples.
 #[cfg(doctest)]
 mod pages {
-    #[doc = include_str!("../docs/first-steps.md")]
-    mod first_steps {}
-    #[doc = include_str!("../docs/fleet/cache.md")]
-    mod cache {}
-    #[doc = include_str!("../docs/fleet/capacity.md")]
-    mod capacity {}
+    #[doc = include_str!("../docs/embed.md")]
+    mod embed {}
     #[doc = include_str!("../docs/data/clients.md")]
     mod clients {}
-    #[doc = include_str!("../docs/data/conflicts.md")]
-    mod conflicts {}
     #[doc = include_str!("../docs/data/find.md")]
     mod find {}
     #[doc = include_str!("../docs/fleet/locks.md")]
     mod locks {}
-    #[doc = include_str!("../docs/fleet/messages.md")]
-    mod messages {}
     #[doc = include_str!("../docs/cluster/partitions.md")]
     mod partitions {}
-    #[doc = include_str!("../docs/cluster/replicas.md")]
-    mod replicas {}
-    #[doc = include_str!("../docs/fleet/teams.md")]
-    mod teams {}
-    #[doc = include_str!("../docs/fleet/vms.md")]
-    mod vms {}
-    #[doc = include_str!("../docs/fleet/workers.md")]
-    mod workers {}
 }

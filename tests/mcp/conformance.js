@@ -18,7 +18,7 @@ const APPLY = [
   "server-stateless",
   "tools-list",
 ];
-/** docs/fleet/agents.md has the same list. */
+/** docs/internals/testing.md has the same list. */
 const OTHERS = [
   // They need the tools or resources of the example server.
   /^(tools-call-|resources-read-|resources-templates-read|json-schema-2020-12|http-custom-header-)/,

@@ -1,5 +1,5 @@
 //! Measures how accurately and how fast two items of knowledge are compared. The pairs were labelled by hand.
-//! `docs/fleet/knowledge.md` has the results. `SHOW_MISSES=1` prints the pairs that got a wrong class. The speed tests
+//! `docs/internals/figures.md` has results. `SHOW_MISSES=1` prints the pairs that got a wrong class. The speed tests
 //! need `--ignored`.
 
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@ use super::case::{Case, Decision, Kind, STRATEGIES, Severity};
 use super::habit::Habits;
 use crate::crdt::Resolver::{self, *};
 
-/// A simulated person, who follows one habit. The table in `docs/cluster/advisor.md` lists each operator under its
+/// A simulated person, who follows one habit. The table in `docs/internals/figures.md` lists each operator under its
 /// `name`.
 #[derive(Clone, Copy, Debug)]
 pub struct Operator {

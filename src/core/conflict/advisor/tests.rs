@@ -16,7 +16,7 @@ fn trained(decisions: Vec<Decision>) -> (Model, Evaluation) {
 
 /// `cargo test --release -p folkmoot-core --lib advisor::tests::figures -- --ignored --nocapture`
 #[test]
-#[ignore = "prints the figures of docs/cluster/advisor.md"]
+#[ignore = "prints the figures of docs/internals/figures.md"]
 fn figures() {
     println!("simulated decisions: 2,000 each, trained on the first 70 %, evaluated on the last 30 %, seeds 11-13");
     println!("| habit | noise | answered | right | most frequent choice | calibration error | of the answered |");
