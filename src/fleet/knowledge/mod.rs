@@ -1,8 +1,8 @@
 //! Knowledge: statements shared by agents, and the search for duplicates and contradictions among them.
 //!
 //! An [`Item`] is one document `knowledge/<id>`. An [`Index`] holds items. For a given item it finds *duplicates*,
-//! *contradictions* and *overlaps*. `docs/fleet/knowledge.md` defines these classes, shows how accurate the detection
-//! is, and lists its limits.
+//! *contradictions* and *overlaps*. `docs/fleet/knowledge.md` defines these classes, and lists the limits of the
+//! detection.
 //!
 //! These files take part in a comparison:
 //!

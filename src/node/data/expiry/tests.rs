@@ -314,17 +314,44 @@ async fn a_lost_edit_is_freed_after_seven_days_and_watches_report_one_deletion()
     elm.shutdown().await;
 }
 
+/// Joins a cluster in which an edit of `c/a` has lost against a deletion. Also returns the id of that conflict.
+async fn join_after_the_deletion(new: Builder, member: &Node) -> (Node, String) {
+    let node = new.join(&member.listen_addresses()[0]).start().await.unwrap();
+    wait(&node, |replica| replica.conflicts().of("c/a").len() == 1).await;
+    let id = node.data().inner.replica.read().conflicts().of("c/a")[0].id.clone();
+    (node, id)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn without_the_history_an_undo_writes_nothing_and_shows_the_edit() {
     let [oak, elm] = delete_beside_an_edit(listening("oak").history(None), listening("elm").history(None)).await;
     heal([&oak, &elm]).await;
-    let dir = tempfile::tempdir().unwrap();
-    let ash = listening("ash").data_dir(dir.path()).join(&oak.listen_addresses()[0]).start().await.unwrap();
-    wait(&ash, |replica| replica.conflicts().of("c/a").len() == 1).await;
-    let id = oak.data().inner.replica.read().conflicts().of("c/a")[0].id.clone();
+    // Even without a history, the writers keep their newest ops. A node that has only caught up has none of them.
+    let (fir, _) = join_after_the_deletion(listening("fir").history(None), &oak).await;
+    for writer in [oak, elm] {
+        writer.shutdown().await;
+    }
+    let (ash, id) = join_after_the_deletion(listening("ash"), &fir).await;
     let refusal = ash.conflicts().undo(&id, None, "ada", Durability::Local).await.unwrap_err().to_string();
     assert!(refusal.contains("history") && refusal.contains(r#"{"note":"in use"}"#), "{refusal}");
     assert_eq!(fields(&ash, "c/a"), None);
+    for node in [fir, ash] {
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_node_undoes_a_deletion_with_the_newest_ops_of_writers_without_a_history() {
+    let [oak, elm] = delete_beside_an_edit(listening("oak").history(None), listening("elm").history(None)).await;
+    heal([&oak, &elm]).await;
+    let (ash, id) = join_after_the_deletion(listening("ash"), &oak).await;
+    // The new node needs a moment for its link to the second writer.
+    let deadline = std::time::Instant::now() + Duration::from_secs(60);
+    while let Err(refusal) = ash.conflicts().undo(&id, None, "ada", Durability::Local).await {
+        assert!(std::time::Instant::now() < deadline, "{refusal}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!(fields(&ash, "c/a"), Some(json!({ "image": 1, "note": "in use" })));
     for node in [oak, elm, ash] {
         node.shutdown().await;
     }
