@@ -76,6 +76,8 @@ pub(super) struct Away {
     /// False while the voters of a large cluster have reached the member all the time. Its link then has probably
     /// ended because the two nodes had different views of the tree.
     pub is_confirmed: bool,
+    /// See [`Back::was_cut_before`].
+    pub was_cut_before: bool,
     /// The changes that were found when the member was back briefly.
     pub changed: Changed,
 }
@@ -88,6 +90,8 @@ pub(super) struct Back {
     pub restarted: bool,
     /// True if the absence was too short to break the link.
     pub kept_link: bool,
+    /// True if this absence continues one that was neither a pause nor a restart. So it belongs into a report.
+    pub was_cut_before: bool,
     /// The lower bound of the search for the other side's changes.
     pub low: Clock,
     /// The upper bound of the search: the clock that the member reported when it came back.
@@ -174,6 +178,7 @@ impl Cuts {
     /// Records that a member is away. If its last absence is not reported yet, both absences count as one.
     pub(super) fn lose(&mut self, node: NodeId, mut away: Away) {
         if let Some(back) = self.back.remove(&node) {
+            away.was_cut_before = back.was_cut_before || !(back.restarted || back.kept_link);
             (away.since_ms, away.changed, away.is_confirmed) = (back.since_ms, back.changed, true);
             self.comparison = None;
         }
@@ -247,6 +252,7 @@ mod tests {
             until_ms,
             restarted: false,
             kept_link: false,
+            was_cut_before: false,
             low,
             high,
             has_arrived: true,
@@ -264,7 +270,10 @@ mod tests {
         assert!(cuts.is_due(true, 5_000 + SETTLE_MS));
         assert!(!cuts.is_due(false, 5_000 + SETTLE_MS), "the search for conflicts is not finished");
         let (clock, changed) = Default::default();
-        cuts.lose(NODE, Away { since_ms: 5_500, replica: None, clock, is_confirmed: true, changed });
+        cuts.lose(
+            NODE,
+            Away { since_ms: 5_500, replica: None, clock, is_confirmed: true, was_cut_before: false, changed },
+        );
         assert!(!cuts.is_due(true, u64::MAX), "the member left again");
         assert_eq!(cuts.away[&NODE].since_ms, 1_000, "one long partition");
     }

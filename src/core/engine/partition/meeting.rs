@@ -39,6 +39,7 @@ impl Cuts {
             replica: record.replica,
             clock: cx.documents.state.clock.clone(),
             is_confirmed: is_cut_off(&peer, cx),
+            was_cut_before: false,
             changed: Changed::default(),
         };
         if self.is_empty() {
@@ -100,7 +101,7 @@ impl Cuts {
                 false => lacked.set(slot, Dot::SEQ_MAX),
             }
         }
-        let Some(Away { since_ms, changed, .. }) = self.away.remove(&peer) else { return };
+        let Some(Away { since_ms, was_cut_before, changed, .. }) = self.away.remove(&peer) else { return };
         let walk = cx.documents.state.walk(&lacked, &cx.documents.state.clock);
         self.searches.push_back(Search { node: peer, is_here: true, walk });
         let (until_ms, kept_link) = (cx.now.mono_ms(), !contact);
@@ -109,6 +110,7 @@ impl Cuts {
             until_ms,
             restarted,
             kept_link,
+            was_cut_before,
             low,
             high,
             has_arrived: false,

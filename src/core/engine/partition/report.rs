@@ -56,7 +56,7 @@ impl Cuts {
             let kept_link = back.kept_link && cx.membership.peers.established(node).is_some();
             let was_paused = kept_link && cx.now.mono_ms() >= back.until_ms + HEARTBEAT_MS;
             let is_unchanged = back.has_arrived && !back.is_overdue && back.changed.there.is_empty();
-            let is_forgotten = (back.restarted || was_paused) && is_unchanged;
+            let is_forgotten = (back.restarted || was_paused) && is_unchanged && !back.was_cut_before;
             if is_forgotten {
                 self.unneeded.take(&mut back.changed);
                 self.comparison = None;

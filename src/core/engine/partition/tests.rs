@@ -69,6 +69,28 @@ fn each_node_reports_the_lost_members_and_the_changes_of_both_sides() {
 }
 
 #[test]
+fn a_pause_just_after_a_partition_does_not_hide_a_lost_member() {
+    let mut world = TestCluster::new(5);
+    world.run(20_000);
+    world.partition(&[0, 1, 2], &[3, 4]);
+    [0, 3].into_iter().for_each(|node| world.set(node, "notes/1", "by", node));
+    world.settle();
+    // Node 4 meets the other side last, so it finds no further changes.
+    world.heal_but(&[(0, 4), (1, 4), (2, 4)]);
+    world.run(3_000);
+    world.heal();
+    world.run(300);
+    for _ in 0..16 {
+        world.pass(100);
+        let wires = Vec::from_iter(world.wires.keys().copied().filter(|(_, to)| *to != 4));
+        wires.into_iter().for_each(|(from, to)| while world.deliver(from, to) {});
+    }
+    assert!(!world.replica(4).membership().has_quorum());
+    world.settle();
+    assert_eq!((lost(&told_by(&world, 4)), told_by(&world, 4).quorum), (ids(&world, &[0, 1, 2]), false));
+}
+
+#[test]
 fn the_report_includes_conflicts_that_are_already_resolved() {
     let mut world = TestCluster::new(3);
     world.put(0, "notes/1", json!({ "stage": "new" }));
