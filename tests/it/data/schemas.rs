@@ -25,6 +25,26 @@ check = "!has(doc.limit) || doc.limit < 10"
 "#;
 
 #[tokio::test]
+async fn a_check_finds_the_documents_that_break_a_rule_across_documents() {
+    let cluster = Cluster::start(1).await;
+    for (name, fields) in [
+        ("hosts/a", json!({ "ip": 1 })),
+        ("hosts/b", json!({ "ip": 1 })),
+        ("hosts/c", json!({ "ip": 2 })),
+        ("hosts/d", json!({ "ip": 3 })),
+        ("guests/x", json!({ "on": "d" })),
+    ] {
+        cluster[0].http.put(name, fields).await.ok();
+    }
+    let over = json!({ "collection": "guests", "where": "item.on == id" });
+    let rules = json!([{ "name": "ip", "exclusive": "ip" }, { "name": "empty", "check": "count == 0", "over": over }]);
+    let checked = schema(&cluster[0], "check", "hosts", &json!({ "rules": rules }).to_string()).await;
+    assert!(checked.failed(1).contains("do not fit: 3 of 4"), "{checked:?}");
+    let listed = Vec::from_iter(checked.stdout.lines().filter_map(|line| line.split(" is broken").next()));
+    assert_eq!(listed, ["hosts/a\tthe rule `ip`", "hosts/b\tthe rule `ip`", "hosts/d\tthe rule `empty`"]);
+}
+
+#[tokio::test]
 async fn a_schema_can_be_checked_put_shown_and_put_again() {
     let cluster = Cluster::start(1).await;
     let node = &cluster[0];
