@@ -231,6 +231,13 @@ doc:
 linearizable scenario="simulations/chaos/voters-change.toml" seed="1":
     export FOLKMOOT_SCENARIO={{scenario}} FOLKMOOT_SEED={{seed}}; {{it}} linearizability
 
+# Upgrade a working cluster host by host, from the version of this commit. The default is 0.2.0.
+upgrade commit="3057de0c":
+    rm -rf target/previous/source && mkdir -p target/previous/source
+    git archive {{commit}} | tar -x -C target/previous/source
+    cd target/previous/source && cargo build --locked --bin folkmoot --target-dir ..
+    export FOLKMOOT_PREVIOUS=$PWD/target/previous/debug/folkmoot; {{it}} compatibility::upgrade
+
 # Record the fixtures of a new version. See "Change a format" in CONTRIBUTING.md.
 fixtures:
     cargo test --locked --test it -- --ignored record_the_fixtures

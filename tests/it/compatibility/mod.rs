@@ -6,3 +6,4 @@ mod files;
 mod fixtures;
 mod messages;
 mod negotiation;
+mod upgrade;

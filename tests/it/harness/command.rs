@@ -1,7 +1,7 @@
 //! Runs the program to its end.
 
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -57,9 +57,18 @@ impl Ended {
     }
 }
 
+/// The program under test.
+pub fn program_path() -> PathBuf {
+    std::env::var_os("FOLKMOOT_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_folkmoot").into()).into()
+}
+
 /// The program, without the settings of this shell.
 pub fn program() -> Command {
-    let path = std::env::var_os("FOLKMOOT_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_folkmoot").into());
+    program_at(&program_path())
+}
+
+/// Like [`program`], for any version.
+pub fn program_at(path: &Path) -> Command {
     let mut command = Command::new(path);
     for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("FOLKMOOT_")) {
         command.env_remove(variable);

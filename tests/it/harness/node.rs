@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 
-use super::command::{Ended, Reaped, program, run_with_input};
+use super::command::{Ended, Reaped, program_at, program_path, run_with_input};
 use super::http::Http;
 use super::wait::until;
 
@@ -24,6 +24,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The flags of `folkmoot run`.
 #[derive(Debug, Clone)]
 pub struct Launch {
+    pub program: PathBuf,
     pub name: String,
     pub data_dir: PathBuf,
     pub store: String,
@@ -87,6 +88,7 @@ impl Launch {
     /// A node with its data in `dir/name` and with its own ports.
     pub fn new(dir: &Path, name: &str, store: &str) -> Self {
         Self {
+            program: program_path(),
             name: name.to_owned(),
             data_dir: dir.join(name),
             store: store.to_owned(),
@@ -145,7 +147,7 @@ impl Launch {
 /// Appends stderr to the log, and waits for the ready line.
 async fn spawn(launch: &Launch, log: &Path) -> (Reaped, String) {
     let words = std::fs::File::options().create(true).append(true).open(log).unwrap();
-    let mut command = program();
+    let mut command = program_at(&launch.program);
     command.envs(launch.variables.clone());
     command.args(launch.args()).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(words);
     let mut child = Reaped(command.spawn().unwrap());
