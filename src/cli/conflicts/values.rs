@@ -33,8 +33,11 @@ impl Hosts {
 
     /// Returns the dot of the value that has this dot, this number, or this host.
     pub fn choose(&self, conflict: &Conflict, typed: &str) -> Result<String, Error> {
-        // If the conflict has no field, the node explains why no value can be chosen.
-        if conflict.field.is_none() || conflict.siblings.iter().any(|sibling| sibling.dot == typed) {
+        // If the conflict has no values, the node explains what to do.
+        if conflict.field.is_none()
+            || conflict.siblings.is_empty()
+            || conflict.siblings.iter().any(|sibling| sibling.dot == typed)
+        {
             return Ok(typed.to_owned());
         }
         let numbered = || (1_usize..).zip(&conflict.siblings);

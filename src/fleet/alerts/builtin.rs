@@ -80,7 +80,7 @@ pub static BUILT_INS: [BuiltIn; 40] = [
     state("storage_failed", Critical, Storage, "The disk of this node refuses writes, hangs, or is almost full")
         .advise("Free some space, or replace the disk"),
     event("rolled_back", Warning, Storage, "The disk of this node lacks some of its own writes")
-        .advise("After a power cut or a restore, do nothing. In other cases, check the disk"),
+        .advise("After a crash, a power cut or a restore, do nothing. In other cases, check the disk"),
     state("writes_waiting", Warning, Storage, "A damaged store has the only copy of some writes")
         .advise("Start the members that are away. Do not delete store.damaged-<time> yet"),
     state("history_failed", Warning, Storage, "This node cannot write its history")
