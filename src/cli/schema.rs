@@ -1,6 +1,5 @@
 //! `schema`: the types of a collection's fields.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -165,28 +164,28 @@ async fn check_documents(client: &Client, collection: &str, schema: Schema, outp
     // The documents do not show a new name or a new default yet.
     let is_new = |name: &str| schema.default_of(name).is_some() || schema.names(name).nth(1).is_some();
     unused.retain(|path| !path.field().is_some_and(is_new));
-    let (mut trial, mut all, mut misfitting) = (Trial::new(collection, schema), 0_u64, BTreeSet::new());
-    let mut report = |name: &str, misfit: &str| {
-        misfitting.insert(name.to_owned());
-        output.either(&json!({ "document": name, "misfit": misfit }), || format!("{}\t{}", word(name), word(misfit)))
+    for rule in schema.rules.iter().filter(|rule| rule.over.is_some() || rule.exclusive.is_some()) {
+        output.say(format!(
+            "the rule `{}` spans documents, and is not checked here. After `folkmoot schema put`, `folkmoot conflicts \
+             ls` lists the documents that break it",
+            word(&rule.name)
+        ));
+    }
+    let (trial, mut all, mut misfitting) = (Trial::new(collection, schema), 0_u64, 0_u64);
+    let mut check = |document: Document| {
+        let name = format!("{collection}/{}", document.id);
+        unused.retain(|path| path.read(&(collection, &*document.id, &document.fields)).is_null());
+        let misfits = trial.misfits(&name, document.fields);
+        (all, misfitting) = (all + 1, misfitting + u64::from(!misfits.is_empty()));
+        misfits.iter().try_for_each(|misfit| {
+            let line = || format!("{}\t{}", word(&name), word(misfit));
+            output.either(&json!({ "document": name, "misfit": misfit }), line)
+        })
     };
     let mut pages = client.documents().list(collection, None);
     while let Some(documents) = pages.next(client, u64::MAX).await? {
-        for Document { id, fields, .. } in documents {
-            let name = format!("{collection}/{id}");
-            unused.retain(|path| path.read(&(collection, &*id, &fields)).is_null());
-            all += 1;
-            trial.misfits(&name, fields).iter().try_for_each(|misfit| report(&name, misfit))?;
-        }
+        documents.into_iter().try_for_each(&mut check)?;
     }
-    for other in trial.other_collections() {
-        let mut pages = client.documents().list(&other, None);
-        while let Some(documents) = pages.next(client, u64::MAX).await? {
-            documents.into_iter().for_each(|it| trial.add(&format!("{other}/{}", it.id), it.fields));
-        }
-    }
-    trial.misfits_across().iter().try_for_each(|(name, misfit)| report(name, misfit))?;
-    let misfitting = misfitting.len();
     for path in unused.iter().filter(|_| all > 0) {
         output.say(format!("no document has the indexed field `{path}`. Check its name"));
     }

@@ -1,14 +1,11 @@
 //! Reads, checks and declares schemas. The checks need no running node.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use folkmoot_core::conflict::detect::across::{self, Collection};
+use folkmoot_core::conflict::ConflictDetector;
 use folkmoot_core::conflict::detect::within;
 use folkmoot_core::conflict::variables::Spent;
-use folkmoot_core::conflict::{Conflict, ConflictDetector};
 use folkmoot_core::crdt::FieldKind;
-use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::infer::{expected, fits};
 use folkmoot_core::document::schema::{EMBEDDING_FIELDS, line_of};
@@ -127,48 +124,17 @@ pub(crate) fn check_ttl_delete(collection: &str, schema: &Schema) -> Result<(), 
 pub struct Trial {
     schema: Arc<Schema>,
     detector: ConflictDetector,
-    collection: String,
-    /// The documents that the rules across documents read.
-    copies: BTreeMap<String, Collection>,
 }
 
 impl Trial {
     /// Prepares `schema` as if it were declared for `collection`.
     pub fn new(collection: &str, schema: Schema) -> Self {
         let schema = Arc::new(builtin::in_force(collection, schema));
-        let detector = ConflictDetector::of(&schema);
-        let read = across::looks_at(&detector).chain(across::has_rules(&detector).then_some(collection));
-        let copies = read.map(|read| (read.to_owned(), Collection::new())).collect();
-        Self { detector, schema, collection: collection.to_owned(), copies }
+        Self { detector: ConflictDetector::of(&schema), schema }
     }
 
-    /// The other collections that the rules read. Pass their documents to [`Trial::add`].
-    pub fn other_collections(&self) -> Vec<String> {
-        self.copies.keys().filter(|read| **read != self.collection).cloned().collect()
-    }
-
-    /// Keeps a document for [`Trial::misfits_across`], if a rule needs it.
-    pub fn add(&mut self, name: &str, fields: Map<String, Json>) {
-        let copies = self.copies.get_mut(collection_of(name)).filter(|copies| copies.len() <= across::DOCUMENTS_MAX);
-        if let Some(copies) = copies {
-            copies.insert(name.to_owned(), fields);
-        }
-    }
-
-    /// The documents that break a rule across documents, each with a description.
-    pub fn misfits_across(&self) -> Vec<(String, String)> {
-        let own = self.copies.get(&self.collection);
-        let broken = own.into_iter().flat_map(|own| across::across(&self.detector, own, |it| self.copies.get(it)));
-        let of_documents = |conflict: Conflict| {
-            let text = describe(&conflict);
-            [conflict.document].into_iter().chain(conflict.others).map(move |name| (name, text.clone()))
-        };
-        broken.flat_map(of_documents).collect()
-    }
-
-    /// Describes each value that does not fit its type, and each broken rule within the document. Also
-    /// [adds](Trial::add) the document.
-    pub fn misfits(&mut self, name: &str, fields: Map<String, Json>) -> Vec<String> {
+    /// Describes each value that does not fit its type, and each broken rule. Skips rules over several documents.
+    pub fn misfits(&self, name: &str, fields: Map<String, Json>) -> Vec<String> {
         let mut found = Vec::new();
         let Ok(mut fields) = self.schema.with_current_names(fields) else {
             return vec!["it has values under two names of a renamed field, which would merge".to_owned()];
@@ -188,15 +154,12 @@ impl Trial {
             }
         }
         let view = DocumentView { fields, ..DocumentView::default() };
-        found.extend(within(name, &view, &[], &self.detector, &Spent::default()).iter().map(describe));
-        self.add(name, view.fields);
+        let broken = within(name, &view, &[], &self.detector, &Spent::default()).into_iter();
+        found.extend(broken.map(|it| {
+            format!("the rule `{}` is broken: {}", it.rule.unwrap_or_default(), it.cause.unwrap_or_default())
+        }));
         found
     }
-}
-
-fn describe(broken: &Conflict) -> String {
-    let [rule, cause] = [&broken.rule, &broken.cause].map(|text| text.as_deref().unwrap_or_default());
-    format!("the rule `{rule}` is broken: {cause}")
 }
 
 fn misfit(path: &str, field: &Field, value: &Json) -> Option<String> {

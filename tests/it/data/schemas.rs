@@ -25,23 +25,19 @@ check = "!has(doc.limit) || doc.limit < 10"
 "#;
 
 #[tokio::test]
-async fn a_check_finds_the_documents_that_break_a_rule_across_documents() {
+async fn a_check_names_the_rules_that_it_leaves_out_and_its_advice_works() {
     let cluster = Cluster::start(1).await;
-    for (name, fields) in [
-        ("hosts/a", json!({ "ip": 1 })),
-        ("hosts/b", json!({ "ip": 1 })),
-        ("hosts/c", json!({ "ip": 2 })),
-        ("hosts/d", json!({ "ip": 3 })),
-        ("guests/x", json!({ "on": "d" })),
-    ] {
-        cluster[0].http.put(name, fields).await.ok();
+    for name in ["hosts/a", "hosts/b"] {
+        cluster[0].http.put(name, json!({ "ip": 1 })).await.ok();
     }
-    let over = json!({ "collection": "guests", "where": "item.on == id" });
-    let rules = json!([{ "name": "ip", "exclusive": "ip" }, { "name": "empty", "check": "count == 0", "over": over }]);
-    let checked = schema(&cluster[0], "check", "hosts", &json!({ "rules": rules }).to_string()).await;
-    assert!(checked.failed(1).contains("do not fit: 3 of 4"), "{checked:?}");
-    let listed = Vec::from_iter(checked.stdout.lines().filter_map(|line| line.split(" is broken").next()));
-    assert_eq!(listed, ["hosts/a\tthe rule `ip`", "hosts/b\tthe rule `ip`", "hosts/d\tthe rule `empty`"]);
+    let text = json!({ "rules": [{ "name": "ip", "exclusive": "ip" }] }).to_string();
+    let checked = schema(&cluster[0], "check", "hosts", &text).await;
+    assert!(checked.stderr.contains("the rule `ip` spans documents, and is not checked here"), "{checked:?}");
+    schema(&cluster[0], "put", "hosts", &text).await.ok();
+    let listed = async || cluster[0].cli(&["conflicts", "ls"]).await.stdout;
+    crate::harness::eventually("the conflict", listed, |listed| listed.contains("hosts/a")).await;
+    let refused = cluster[0].cli(&["conflicts", "resolve", "hosts/a", "--choose", "1"]).await;
+    assert!(refused.stderr.contains("hosts/a, hosts/b"), "{refused:?}");
 }
 
 #[tokio::test]
