@@ -24,7 +24,7 @@ const VM: &str = "echo $$ >> vm-starts; exec sleep 3600";
 const JOB: &str = "mkdir held || echo twice >> overlaps; echo $FOLKMOOT_FENCING_TOKEN >> grants; sleep 0.2; rmdir held";
 const TASK: &str = r#"echo "$(cat)" >> task-runs"#;
 
-/// What the cluster has promised to its clients.
+/// The writes that the cluster has acknowledged.
 #[derive(Default)]
 struct Acknowledged {
     documents: BTreeMap<String, Value>,
