@@ -8,8 +8,10 @@ def place(client: folkmoot.Client, job: str) -> bool:
     """Gives a job of 3 CPUs to the worker ash, which has 8."""
     try:
         client.request("PUT", f"/v1/capacity/ash/placements/{job}", {"cpus": 3})
+    except folkmoot.OutcomeUnknown:  # The partition began during the request.
+        return False
     except folkmoot.Refused as refusal:
-        if refusal.code in ("no-room", "no-quorum", "undecided"):
+        if refusal.code in ("no-room", "no-quorum"):
             return False
         raise
     client.put(job, {"worker": "ash", "cpus": 3})
