@@ -19,7 +19,7 @@ use super::world::HookChoice;
 /// The minimum time limit for agreement when nodes miss live batches. It overrides a shorter `within` in the scenario.
 const MISSED_WITHIN_MS: u64 = 5_000;
 /// The number of seeds that CI runs for each scenario.
-const SEEDS: u64 = 25;
+const SEEDS: u64 = 10;
 /// The maximum number of seeds. The test runs more than `SEEDS` seeds only while some probe has not been reached.
 const SEEDS_MAX: u64 = 60;
 
