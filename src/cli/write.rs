@@ -19,7 +19,8 @@ pub struct WriteArgs {
     #[arg(value_name = "DOCUMENT")]
     address: Address,
     /// The durability that the write needs. `memory`: it is in the node's memory. `local` (the default): it is on the
-    /// node's disk. `replicas:N`: it is on N disks. `quorum` (only for `patch`): a quorum has decided it
+    /// node's disk. `replicas:N`: it is on N disks, and all ephemeral members count as one. `quorum` (only for `patch`):
+    /// a quorum has decided it
     #[arg(long, value_name = "memory|local|replicas:N|quorum")]
     durability: Option<Durability>,
     /// Write only if the document still has this ETag (exit code 5 if not)

@@ -29,8 +29,9 @@ pub(crate) static DURABILITY: Parameter = Parameter {
     name: "durability",
     takes: Takes::Durability,
     description: "When the write is acknowledged. `memory`: this node has applied it. `local` (default): it is on this \
-           node's disk and survives a power cut. `replicas:N`: it is on the disks of N nodes, including this one. \
-           `quorum`: a majority of the voters has decided it; only for patches of fields of the type `quorum`.",
+           node's disk and survives a power cut. `replicas:N`: it is on the disks of N nodes, including this one. All \
+           ephemeral members count as one node. `quorum`: a majority of the voters has decided it; only for patches of \
+           fields of the type `quorum`.",
 };
 static TOKEN: Parameter = Parameter {
     name: "token",

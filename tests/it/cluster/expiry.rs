@@ -131,3 +131,23 @@ async fn a_new_host_with_the_name_of_an_ephemeral_one_has_only_what_it_registers
         worker(&new, words).await;
     }
 }
+
+#[tokio::test]
+#[ignore = "slow: waits for a confirmation in vain"]
+async fn a_host_leaves_only_when_a_lasting_member_has_its_writes() {
+    let mut cluster = Cluster::start(1).await;
+    for _ in 0..2 {
+        cluster.launch(cluster.next("sled").with("--ephemeral")).await;
+    }
+    cluster.all_joined().await;
+    cluster.partition(&[&[0], &[1, 2]]).await;
+    cluster[1].http.put("notes/last", json!({ "n": 1 })).await.ok();
+    cluster[2].http.shows("/v1/docs/notes/last", |_| true).await;
+    let leave = async || cluster[1].cli(&["members", "leave", "--yes"]).await;
+    let refused = leave().await;
+    assert!(refused.failed(7).contains("no lasting member"), "{refused:?}");
+
+    cluster.heal().await;
+    eventually("the departure", leave, |ended| ended.code == Some(0)).await;
+    assert_eq!(cluster[0].http.fields("notes/last").await, json!({ "n": 1 }));
+}
