@@ -130,7 +130,7 @@ lab *args:
         simulations/hosts-behind-nat.toml simulations/thin-links-decide.toml simulations/chaos/*.toml; do \
         cargo run --release -- chaos "$scenario" {{args}} || exit 1; done
 
-# Run 40 real nodes for an hour, with faults. `traces` has the files of the openb trace. Needs root and an idle machine.
+# Run 60 real nodes for an hour, with faults. `traces` has the files of the openb trace. Needs root and an idle machine.
 trial traces out="target/trial" *args:
     cargo run --release --bin folkmoot-bench -- trial --workers {{traces}}/openb_nodes.csv \
         --tasks {{traces}}/openb_pods.csv --out {{out}} {{args}}
@@ -253,5 +253,5 @@ package-test:
 
 # Before a release: everything of `just check`, and the tests that it leaves out.
 release-check: check s3 timed fuzz-api merges
-    .ci/run readme quic
+    .ci/run features rustdoc readme quic
     cargo run --locked --profile checked -- sim mutants

@@ -136,7 +136,7 @@ fn separates(fault: &Fault, roles: Roles, host: usize, other: usize) -> bool {
 mod tests {
     use super::*;
 
-    const ROLES: Roles = Roles { members: 8 };
+    const ROLES: Roles = Roles::of(9);
 
     fn fault() -> Fault {
         Fault { outage: Outage::Crash, down: 3, sides: [vec![0], vec![1, 2, 4, 5, 6]], voters: vec![0, 1, 2] }

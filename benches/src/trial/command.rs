@@ -22,10 +22,11 @@ use super::vms::Vms;
 use super::writes::Writes;
 use super::{report, tasks};
 
-/// Run a fleet of 40 real nodes for an hour, with faults, and check it
+/// Run a fleet of 60 real nodes for an hour, with faults, and check it
 ///
-/// One member is off, two are behind NAT, and one has a link of 1 Mbit/s. In each round, a host crashes, restarts or is
-/// replaced, and the network splits. The load is a cluster trace, with supervised VMs, workers, merges and discovery.
+/// The nodes have the default settings. One member is off, two are behind NAT, and one has a link of 1 Mbit/s. In each
+/// round, a host crashes, restarts or is replaced, the network splits, and all ephemeral hosts are replaced. The load
+/// is a cluster trace, with supervised VMs, workers, merges and discovery.
 ///
 /// The command needs root, iproute2 and nftables. It prints each violation at once, and goes on. It writes the page
 /// DIR/trial.md after each round, and after Ctrl-C. The exit code is 9 if a check fails.
@@ -41,8 +42,8 @@ pub struct TrialArgs {
     /// A new directory for the page, the logs and the data of the nodes
     #[arg(long, value_name = "DIR")]
     pub(super) out: PathBuf,
-    /// The number of members
-    #[arg(long, value_name = "N", default_value_t = 40, value_parser = value_parser!(u8).range(6..=200))]
+    /// The number of hosts. A sixth of them are ephemeral
+    #[arg(long, value_name = "N", default_value_t = 60, value_parser = value_parser!(u8).range(7..=200))]
     pub(super) nodes: u8,
     /// The number of rounds
     #[arg(long, value_name = "N", default_value_t = 24, value_parser = value_parser!(u32).range(1..=1_000))]
@@ -56,9 +57,6 @@ pub struct TrialArgs {
     /// The events of the trace per second. At its end, the trace repeats
     #[arg(long, value_name = "N", default_value_t = 30, value_parser = value_parser!(u16).range(1..=200))]
     pub(super) rate: u16,
-    /// Turn the setting host_report off, so that the nodes need less processor time
-    #[arg(long)]
-    pub(super) no_host_reports: bool,
     /// The program that the hosts run [default: this one]
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
@@ -72,14 +70,6 @@ impl TrialArgs {
     /// A partition lasts a quarter of a round. This lease ends early enough for a takeover in that time.
     fn lease(&self) -> String {
         format!("--lease={}s", (self.round_seconds / 10).clamp(3, 30))
-    }
-
-    /// By default, the history and the checkpoints grow for a week. These flags let them level off in the first third.
-    pub(super) fn retention(&self) -> Vec<String> {
-        let seconds = (self.round_seconds * u64::from(self.rounds) / 12).max(10);
-        let mut flags = ["--keep-last=3", "--keep-hourly=0", "--keep-daily=0"].map(String::from).to_vec();
-        flags.extend([format!("--checkpoint-every={seconds}s"), format!("--history-age={}s", seconds * 2)]);
-        flags
     }
 }
 
@@ -101,19 +91,20 @@ pub async fn trial(args: &TrialArgs, output: Output) -> Result<(), Error> {
 }
 
 fn build(args: &TrialArgs, output: Output) -> Result<Trial<'_>, Error> {
-    let roles = Roles { members: usize::from(args.nodes) };
+    let roles = Roles::of(usize::from(args.nodes));
     let writes = Writes::new(args.trace.steps()?, roles);
     let network = Network::new(roles)?;
     let out = empty_directory(&args.out)?;
     let program = args.program.clone().map_or_else(program, Ok)?;
+    let ephemeral = roles.ephemeral().map(|host| (host, "--ephemeral".to_owned()));
     let plan = Plan {
-        names: (0..roles.members).map(name).collect(),
+        names: (0..roles.hosts).map(name).collect(),
         dir: directory(Some(out.join("hosts")))?.0,
-        host_report: !args.no_host_reports,
+        host_report: true,
         program: Some(program.clone()),
-        flags: [args.retention(), vec!["--check-targets=198.18.0.0/15".to_owned()]].concat(),
+        flags: vec!["--check-targets=198.18.0.0/15".to_owned()],
         // A member that has been off for long has lost its vote.
-        node_flags: vec![(roles.off(), "--vote=off".to_owned())],
+        node_flags: ephemeral.chain([(roles.off(), "--vote=off".to_owned())]).collect(),
         ..Plan::default()
     };
     let vms = Vms::new(&out, roles)?;

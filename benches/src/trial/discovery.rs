@@ -1,4 +1,4 @@
-//! Each host has an instance of one service. It registers only once, so a new host must take the instance over.
+//! Each lasting host has an instance of one service. It registers only once, so a new host must take the instance over.
 
 use folkmoot_terminal::exit::Error;
 use serde::Deserialize;

@@ -14,13 +14,24 @@ pub fn names<'a>(hosts: impl IntoIterator<Item = &'a usize>) -> String {
     hosts.into_iter().map(|host| name(*host)).collect::<Vec<_>>().join(", ")
 }
 
-/// The last four hosts are special.
+/// The last four of the lasting members are special. The ephemeral hosts come after them.
 #[derive(Debug, Clone, Copy)]
 pub struct Roles {
+    /// The number of lasting members.
     pub members: usize,
+    pub hosts: usize,
 }
 
 impl Roles {
+    /// A sixth of the hosts are ephemeral.
+    pub const fn of(hosts: usize) -> Self {
+        Self { members: hosts - hosts / 6, hosts }
+    }
+
+    pub fn ephemeral(self) -> Range<usize> {
+        self.members..self.hosts
+    }
+
     pub fn thin(self) -> usize {
         self.members - 4
     }
@@ -33,7 +44,7 @@ impl Roles {
         self.members - 1
     }
 
-    /// All hosts except the one that is off.
+    /// All lasting members except the one that is off.
     pub fn active(self) -> Range<usize> {
         0..self.off()
     }

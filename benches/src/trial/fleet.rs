@@ -57,7 +57,7 @@ impl Fleet {
         })
     }
 
-    /// Starts all nodes, and waits until they know each other and have chosen the voters.
+    /// Starts the lasting nodes, and waits until they know each other and have chosen the voters.
     pub async fn form(&self, journal: &Journal) -> Result<(), Error> {
         for host in 0..self.roles.members {
             self.start_node(host).await?;
@@ -115,10 +115,12 @@ impl Fleet {
         processes::spawn(command, "FOLKMOOT_", &self.jobs_log(host))
     }
 
-    /// Cuts each group, and the member that is off, from all other hosts. Then ends the earlier cuts.
+    /// Cuts each group, and the member that is off, from all other hosts. Then ends the earlier cuts. The ephemeral
+    /// hosts are in no group.
     pub async fn isolate(&self, groups: &[&[usize]]) -> Result<(), Error> {
         let (earlier, off) = (self.driver.links().cuts(), [self.roles.off()]);
-        let rest = Vec::from_iter(self.roles.active().filter(|host| !groups.iter().any(|it| it.contains(host))));
+        let rest = self.roles.active().filter(|host| !groups.iter().any(|it| it.contains(host)));
+        let rest = Vec::from_iter(rest.chain(self.roles.ephemeral()));
         self.driver.apply(&Fault::partition(&[groups, &[&off[..], &rest[..]]].concat())).await?;
         self.driver.apply(&Fault::Mend(earlier.into_iter().collect())).await
     }
@@ -146,6 +148,17 @@ impl Fleet {
         let data = self.data(host);
         let moved = fs::rename(&data, data.with_extension(format!("until-round-{round}")));
         moved.map_err(|error| Error::Failed(format!("cannot move {}: {error}", data.display())))
+    }
+
+    /// Puts a new host in the place of an ephemeral one. It has the same name and address, and an empty disk.
+    pub async fn replace_ephemeral(&self, host: usize) -> Result<(), Error> {
+        if self.runs(host) {
+            self.kill(host).await?;
+            let data = self.data(host);
+            let removed = fs::remove_dir_all(&data);
+            removed.map_err(|error| Error::Failed(format!("cannot remove {}: {error}", data.display())))?;
+        }
+        self.start_node(host).await
     }
 
     pub fn data(&self, host: usize) -> PathBuf {
@@ -191,7 +204,7 @@ impl Fleet {
     }
 
     pub fn check_logs(&self, journal: &Journal) {
-        for log in self.roles.active().flat_map(|host| [self.data(host).with_extension("log"), self.jobs_log(host)]) {
+        for log in (0..self.roles.hosts).flat_map(|host| [self.data(host).with_extension("log"), self.jobs_log(host)]) {
             let text = fs::read_to_string(&log).unwrap_or_default();
             if let Some(line) = text.lines().find(|line| line.contains("panicked at")) {
                 journal.violation(Oracle::Operation, &format!("{}: {line}", log.display()));

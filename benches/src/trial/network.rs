@@ -30,7 +30,7 @@ impl Network {
         if !geteuid().is_root() {
             return Err(Error::Failed("network namespaces need root: run the trial with sudo".to_owned()));
         }
-        let network = Self { spaces: Spaces::new(roles.members + 1), roles };
+        let network = Self { spaces: Spaces::new(roles.hosts + 1), roles };
         let built = network.build();
         built.map_err(|error| Error::Failed(format!("{error}. The trial needs iproute2, nftables and procps")))?;
         Ok(network)
@@ -87,7 +87,7 @@ impl Network {
     }
 
     fn router(&self) -> String {
-        self.spaces.name(self.roles.members)
+        self.spaces.name(self.roles.hosts)
     }
 
     fn set(&self, hosts: &[usize]) -> String {
@@ -102,7 +102,7 @@ impl Network {
 impl Packets for Network {
     fn seats(&self) -> Vec<HostNetwork> {
         let seat = |host| HostNetwork { namespace: self.spaces.name(host), address: self.spaces.address(host) };
-        (0..self.roles.members).map(seat).collect()
+        (0..self.roles.hosts).map(seat).collect()
     }
 
     /// Senders with the same cuts share one rule. The new rules replace the old ones in one step.
@@ -124,7 +124,7 @@ impl Packets for Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        (0..self.roles.members).for_each(|host| self.kill_processes(host));
+        (0..self.roles.hosts).for_each(|host| self.kill_processes(host));
     }
 }
 

@@ -21,7 +21,6 @@ pub fn write(trial: &Trial, state: &str) -> Result<Page, Error> {
     let mut page = Page::new(&args.out, "trial", &format!("A trial of {} real nodes", args.nodes))?;
     page.paragraph(&format!("`folkmoot-bench trial` wrote this page after {:.1} minutes.", journal.minutes()));
     let (off, private, thin) = (name(roles.off()), names(&roles.behind_nat()), name(roles.thin()));
-    let reports = if args.no_host_reports { "off" } else { "on" };
     page.list(&[
         format!("The trial {state}."),
         format!("Off: {off}. Behind NAT: {private}. On a link of 1 Mbit/s: {thin}."),
@@ -31,7 +30,7 @@ pub fn write(trial: &Trial, state: &str) -> Result<Page, Error> {
             args.round().as_secs(),
             args.rate
         ),
-        format!("Settings: `--host-report={reports} {}`.", args.retention().join(" ")),
+        format!("Ephemeral: {} hosts. All other settings are the defaults.", roles.ephemeral().len()),
     ]);
     page.heading("Checks");
     page.table(&["result", "claim", "found right", "violations"], &verdicts.iter().map(check).collect::<Vec<_>>());

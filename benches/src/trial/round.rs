@@ -8,6 +8,8 @@
 //! | 30 % | the load goes on without a fault |
 //! | 15 % | the load pauses, and the oracles read the nodes |
 //! | 20 % | the idle nodes are measured |
+//!
+//! From the split to the end of the load, each ephemeral host is replaced once.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -64,7 +66,7 @@ impl Trial<'_> {
         }
         self.inspect().await;
         self.journal.note("reading all documents of all nodes");
-        self.check_writes(self.fleet.roles.active()).await;
+        self.check_writes(self.fleet.roles.active().chain(self.fleet.roles.ephemeral())).await;
         Ok(())
     }
 
@@ -84,6 +86,10 @@ impl Trial<'_> {
         for host in fleet.roles.active() {
             journal.wait_for(async || discovery::check(fleet, host, &all, &all).await).await?;
             fleet.start_jobs(host)?;
+        }
+        for host in fleet.roles.ephemeral() {
+            fleet.start_node(host).await?;
+            journal.wait_for(async || self.check_ready(host).await).await?;
         }
         self.alerts.start_ms.set(wall_ms());
         fleet.kill(fleet.roles.off()).await?;
@@ -139,7 +145,14 @@ impl Trial<'_> {
             until(65).await;
             is_over.set(true);
         };
-        tokio::join!(faults, self.load(&spared, &is_over));
+        let churn = async {
+            until(5).await;
+            for (turn, host) in (0..).zip(fleet.roles.ephemeral()) {
+                until(5 + 60 * turn / fleet.roles.ephemeral().len() as u32).await;
+                self.replace_ephemeral(host, round).await;
+            }
+        };
+        tokio::join!(faults, churn, self.load(&spared, &is_over));
         self.check(&fault, &merges, round).await;
         until(80).await;
         self.samples.measure_idle(fleet, length / 5, journal).await;
@@ -192,6 +205,18 @@ impl Trial<'_> {
         }
     }
 
+    async fn replace_ephemeral(&self, host: usize, round: usize) {
+        let Self { fleet, journal, writes, .. } = self;
+        journal.settle(Oracle::Operation, async || writes.send_last(fleet, host, round).await).await;
+        journal.count("faults: replacement of an ephemeral host", 1);
+        journal.step(fleet.replace_ephemeral(host).await);
+        journal.settle(Oracle::Operation, async || self.check_ready(host).await).await;
+    }
+
+    async fn check_ready(&self, host: usize) -> Result<usize, Error> {
+        Ok(self.fleet.clients[host].get("/readyz").await.map(|_| 1)?)
+    }
+
     /// The partition lasts at least until `end`, and until discovery and the VMs have followed it.
     async fn split(&self, fault: &Fault, merges: &mut [Merge], end: Instant) {
         let Self { fleet, journal, vms, .. } = self;
@@ -226,7 +251,7 @@ impl Trial<'_> {
             journal.note(&format!("{} starts", name(host)));
             journal.step(fleet.start_node(host).await.and_then(|()| fleet.start_jobs(host)));
             // The fault lasts until the node has the data.
-            journal.settle(Oracle::Operation, async || Ok(fleet.clients[host].get("/readyz").await.map(|_| 1)?)).await;
+            journal.settle(Oracle::Operation, async || self.check_ready(host).await).await;
         }
         self.alerts.on_repair();
     }
@@ -234,10 +259,11 @@ impl Trial<'_> {
     async fn check(&self, fault: &Fault, merges: &[Merge], round: usize) {
         let Self { fleet, journal, vms, .. } = self;
         let (start, running) = (Instant::now(), &fleet.process_ids().into_keys().collect::<Vec<_>>());
+        let serving = &Vec::from_iter(fleet.roles.active().filter(|host| fleet.runs(*host)));
         let check_node = |host: usize| async move {
             tokio::join!(
                 journal.settle(Oracle::Merges, async || merges::check(merges, fleet, host).await),
-                journal.settle(Oracle::Discovery, async || discovery::check(fleet, host, running, running).await),
+                journal.settle(Oracle::Discovery, async || discovery::check(fleet, host, serving, serving).await),
             )
         };
         let witness = fault.sides[round % 2][0];

@@ -82,6 +82,14 @@ impl Writes {
         lane.waiting.borrow_mut().drain(..taken);
     }
 
+    /// The last write of an ephemeral host, which must outlive its disk. It is safe to repeat.
+    pub async fn send_last(&self, fleet: &Fleet, host: usize, round: usize) -> Result<usize, Error> {
+        let (address, write) = documents::put(&format!("last/{}-{round}", name(host)), json!({ "round": round }));
+        documents::send(&fleet.clients[host], &[(address.clone(), write.clone())], "replicas:2").await?;
+        self.expect(&address, write);
+        Ok(1)
+    }
+
     fn expect(&self, address: &Address, write: Write) {
         let mut expected = self.expected.borrow_mut();
         let collection = expected.entry(address.collection().to_owned()).or_default();

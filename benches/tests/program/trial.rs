@@ -19,7 +19,7 @@ fn arguments(dir: &Path) -> Vec<String> {
     fs::write(dir.join("tasks"), tasks).unwrap();
     fs::write(dir.join("workers"), "sn,cpu_milli,memory_mib,gpu,model\nw1,2000,512,0,\nw2,8000,512,0,\n").unwrap();
     let paths = ["tasks", "workers", "out"].map(|name| format!("--{name}={}", dir.join(name).display()));
-    ["trial", "--nodes=6", "--round-seconds=6"].map(String::from).into_iter().chain(paths).collect()
+    ["trial", "--nodes=7", "--round-seconds=6"].map(String::from).into_iter().chain(paths).collect()
 }
 
 #[tokio::test]
