@@ -12,8 +12,8 @@ use tokio::runtime::Runtime;
 
 use crate::measurement::{Measurement, table};
 use crate::{
-    cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, queues, replay, sockets, sustained,
-    trial, writes,
+    cache, cluster, core, find, growth, headline, history, load, locks, nearest, part, peers, queues, replay, sockets,
+    sustained, trial, writes,
 };
 
 /// Measure this build on this machine.
@@ -32,6 +32,7 @@ use crate::{
 Examples:
   folkmoot-bench --quick
   folkmoot-bench --only core
+  folkmoot-bench headline --out results
   folkmoot-bench peers --out results
   folkmoot-bench growth --out results
   folkmoot-bench locks
@@ -69,6 +70,7 @@ struct BenchArgs {
 
 #[derive(Debug, Clone, Subcommand)]
 enum What {
+    Headline(headline::HeadlineArgs),
     Peers(peers::PeersArgs),
     Growth(growth::GrowthArgs),
     #[command(hide = true)]
@@ -114,6 +116,7 @@ fn run(args: BenchArgs, output: Output) -> Result<(), Error> {
 
 async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
     match &args.what {
+        Some(What::Headline(args)) => return Box::pin(headline::headline(args, output)).await,
         Some(What::Peers(args)) => return Box::pin(peers::peers(args, output)).await,
         Some(What::Growth(args)) => return Box::pin(growth::growth(args, output)).await,
         Some(What::Part(args)) => return Box::pin(part::part(args, output)).await,

@@ -12,6 +12,7 @@
 //! `metrics` measures the cost of metrics and alerts. `queues` compares claims from long and short queues.
 //! `sustained` compares long runs with etcd, Redis and nginx. `scratch` removes the data of a run.
 //! `replay` feeds a production trace to a cluster. `trial` runs a large fleet for an hour, with the trace and faults.
+//! `headline` measures the main figures. Like `peers`, it uses `targets` to show each beside its goal.
 
 #[path = "../../src/allocator.rs"]
 pub mod allocator;
@@ -21,6 +22,7 @@ mod command;
 mod core;
 mod find;
 mod growth;
+mod headline;
 mod history;
 mod load;
 mod locks;
@@ -39,6 +41,7 @@ mod sockets;
 mod sustained;
 mod sync;
 mod systems;
+mod targets;
 mod trial;
 mod writes;
 

@@ -52,22 +52,27 @@ pub struct MetricsArgs {
 
 pub async fn metrics(args: &MetricsArgs, output: Output) -> Result<(), Error> {
     let profile = profile(output);
-    let figures = until_signal(measure(args)).await?;
+    let figures = until_signal(measure(args.documents, Duration::from_secs(args.seconds))).await?;
     let answer = json!({ "version": env!("CARGO_PKG_VERSION"), "profile": profile, "figures": figures });
     output.either(&answer, || table(&figures))
 }
 
-async fn measure(args: &MetricsArgs) -> Result<Vec<Measurement>, Error> {
+/// The share of all metrics and alerts, in percent.
+pub async fn share(documents: u64, span: Duration) -> Result<f64, Error> {
+    Ok(measure(documents, span).await?.last().map_or(f64::NAN, |total| total.value))
+}
+
+/// The last figure is the total.
+async fn measure(documents: u64, span: Duration) -> Result<Vec<Measurement>, Error> {
     let data = Scratch::new(None)?;
     let dir = data.path().to_owned();
     // Checkpoints and history would make a write look more expensive, and the share of the metrics smaller.
     let flags = ["--checkpoint-every=off", "--history=off"].map(String::from).into();
     let node = Process::start(&Plan { names: vec!["metrics".into()], dir, flags, ..Plan::default() }, 0, None).await?;
-    let span = Duration::from_secs(args.seconds);
     let (write_s, locks) = cost_of_write(&node, span).await?;
-    for first in (0..args.documents).step_by(WRITES_PER_BATCH as usize) {
+    for first in (0..documents).step_by(WRITES_PER_BATCH as usize) {
         let put = |n: u64| json!({ "op": "put", "collection": "many", "id": n.to_string(), "fields": { "n": n } });
-        let writes: Vec<_> = (first..args.documents.min(first + WRITES_PER_BATCH)).map(put).collect();
+        let writes: Vec<_> = (first..documents.min(first + WRITES_PER_BATCH)).map(put).collect();
         node.client.post("/v1/batch", json!({ "writes": writes })).await?;
     }
     // These two include the work for the HTTP request, so they are upper bounds.
@@ -81,7 +86,7 @@ async fn measure(args: &MetricsArgs) -> Result<Vec<Measurement>, Error> {
         Measurement::once("count and time a request", request_s * 1e9, "ns"),
         Measurement::once("time one use of the replica's lock", lock_s * 1e9, "ns"),
         Measurement::once("uses of the lock for a write", locks, ""),
-        Measurement::once(format!("scrape, {} more documents", args.documents), scrape_s * 1e6, "µs"),
+        Measurement::once(format!("scrape, {documents} more documents"), scrape_s * 1e6, "µs"),
         Measurement::once("evaluate the alerts", evaluation_s * 1e6, "µs"),
         Measurement::once("share of the updates", shares[0] * 100.0, "%"),
         Measurement::once("share of the scrapes and samples", shares[1] * 100.0, "%"),

@@ -4,9 +4,9 @@ use folkmoot_terminal::exit::Error;
 use serde::Serialize;
 
 use super::rounds::{Compared, Memory, Row, Sizes};
-use super::targets;
 use crate::page::Page;
 use crate::plot::{Bar, Bars, short};
+use crate::targets;
 
 const CAVEATS: [&str; 3] = [
     "**etcd gets its requests through gRPC,** on one connection, as from its usual clients. Only the comparison of \
@@ -95,12 +95,7 @@ impl Report {
              side writes 10,000 documents. The restart reads cached files. The partition and the restart were measured \
              once. The memory of a document is the growth of the process.",
         );
-        let row = |it: &targets::Row| {
-            let figure = it.value.map_or("not measured".to_owned(), |value| format!("{} {}", short(value), it.unit));
-            let verdict = it.is_reached.map_or("unknown", |is_reached| if is_reached { "met" } else { "missed" });
-            vec![it.operation.to_owned(), figure, it.target.clone(), verdict.to_owned()]
-        };
-        page.table(&["operation", "figure", "target", "result"], &self.targets.iter().map(row).collect::<Vec<_>>());
+        targets::write(page, &self.targets);
     }
 }
 

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use folkmoot_lab::cluster::directory;
-use serde::Serialize;
 
 use super::comparisons::{Comparison, LOCKS, WRITES};
 use super::report::Report;
@@ -11,8 +10,8 @@ use crate::cluster;
 use crate::core::CellCosts;
 use crate::measurement::Target;
 use crate::measurement::Target::{AtLeast, AtMost};
-use crate::plot::short;
 use crate::run::Run;
+use crate::targets::{Row, row};
 use crate::writes::Protocol;
 
 /// The figures that no comparison measures. A figure is `None` if its part has failed.
@@ -24,17 +23,6 @@ pub struct Alone {
     visible_ms: Option<f64>,
     wire_bytes: Option<f64>,
     heal_ms: Option<f64>,
-}
-
-#[derive(Debug, Serialize)]
-pub struct Row {
-    pub operation: &'static str,
-    pub value: Option<f64>,
-    pub unit: &'static str,
-    pub target: String,
-    /// `None` if the figure or its reference was not measured.
-    #[serde(rename = "met")]
-    pub is_reached: Option<bool>,
 }
 
 impl Alone {
@@ -89,19 +77,4 @@ pub fn rows(report: &Report, alone: &Alone) -> Vec<Row> {
         row("read a document at a past time", past_one, "ms", AtMost(1.0)),
         row("read 100 k documents at a past time", thousandth(past_all), "s", AtMost(1.0)),
     ]
-}
-
-fn row(operation: &'static str, value: Option<f64>, unit: &'static str, target: Target) -> Row {
-    let (target, is_reached) = match target {
-        Target::None => (String::from("unknown"), None),
-        AtMost(limit) => (format!("≤ {} {unit}", short(limit)), value.map(|value| value <= limit)),
-        AtLeast(limit) => (format!("≥ {} {unit}", short(limit)), value.map(|value| value >= limit)),
-    };
-    Row { operation, value, unit, target, is_reached }
-}
-
-impl Row {
-    fn relative_to(self, reference: &str) -> Self {
-        Self { target: format!("{} ({reference})", self.target), ..self }
-    }
 }

@@ -8,5 +8,6 @@ mod command;
 mod compared;
 
 pub use command::{SustainedArgs, sustained};
+pub use compared::{creator, metric};
 
 const CLIENTS: usize = 64;

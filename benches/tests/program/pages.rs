@@ -66,6 +66,15 @@ async fn an_interrupted_run_keeps_the_earlier_page() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn the_headline_has_a_figure_for_each_goal() {
+    let dir = tempfile::tempdir().unwrap();
+    let rows = bench("headline", dir.path(), &[]).await.json()["results"].take();
+    assert_eq!(rows.as_array().unwrap().iter().filter(|row| row["value"].is_number()).count(), 15, "{rows}");
+    assert!(page(dir.path(), "headline", 0).contains("| a vote | "));
+}
+
+#[tokio::test]
 async fn the_growth_of_costs_is_plotted() {
     let dir = tempfile::tempdir().unwrap();
     let results = bench("growth", dir.path(), &[]).await.json()["results"].take();

@@ -1,0 +1,147 @@
+//! The order of the parts, their goals, and the page.
+
+use std::time::Duration;
+
+use clap::Args;
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::driver::{Driver, node_name};
+use folkmoot_lab::processes::Plan;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
+
+use super::{alone, cluster, recovery};
+use crate::measurement::Target::{AtLeast, AtMost};
+use crate::page::Page;
+use crate::run::{Run, RunArgs};
+use crate::targets::{self, Row, row};
+
+/// Measure the main figures, and show each beside its goal.
+///
+/// The nodes have the default settings. The command writes headline.md. It takes about three minutes, and needs a quiet
+/// machine. A missed goal does not change the exit code.
+#[derive(Debug, Clone, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot-bench headline --out results")]
+pub struct HeadlineArgs {
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sizes {
+    /// The documents that both sides of a partition write.
+    pub contested: usize,
+    /// The documents of a node that writes checkpoints, or is restored.
+    pub documents: usize,
+    /// The requests for one median.
+    pub samples: usize,
+    /// The time for one rate.
+    pub length: Duration,
+    pub total_losses: usize,
+}
+
+impl Sizes {
+    const FULL: Self =
+        Self { contested: 10_000, documents: 100_000, samples: 500, length: Duration::from_secs(10), total_losses: 3 };
+    const TINY: Self =
+        Self { contested: 20, documents: 100, samples: 5, length: Duration::from_millis(200), total_losses: 1 };
+}
+
+pub async fn headline(args: &HeadlineArgs, output: Output) -> Result<(), Error> {
+    let mut page = Page::new(&args.run.out, "headline", "The main figures")?;
+    let run = Run::new(&args.run, output)?;
+    let (sizes, mut rows) = (if run.tiny { Sizes::TINY } else { Sizes::FULL }, Vec::new());
+    run.measure(measure(&run, sizes, &mut rows)).await;
+    run.introduce(&mut page, "headline");
+    targets::write(&mut page, &rows);
+    explain(&mut page, sizes);
+    run.finish(&page, &rows)
+}
+
+async fn measure(run: &Run, sizes: Sizes, rows: &mut Vec<Row>) {
+    run.say("three idle nodes…");
+    let Some(three) = run.keep("three nodes", start(run, "three", 3, &[]).await) else { return };
+    let [processor, memory] = each(run.keep("the idle nodes", cluster::idle(&three, sizes).await));
+    run.say("votes, notifications and bytes…");
+    let vote = run.keep("the votes", cluster::vote_ms(&three, sizes).await);
+    let notification = run.keep("the notifications", cluster::notification_ms(&three, sizes).await);
+    let partial = run.keep("the partial updates", cluster::saved_by_patches(&three, sizes).await);
+    run.say("conflicts and merges…");
+    let [detected, resolved] = each(run.keep("the conflicts", cluster::conflicts(&three, sizes).await));
+    let merged = run.keep("the merges", cluster::merges(&three, sizes).await);
+    run.say("checkpoints…");
+    let compression = run.keep("the compression", cluster::saved_by_compression(&three, sizes).await);
+    let checkpoints = run.keep("the checkpoints", cluster::checkpoints(&three, sizes).await);
+    run.keep("three nodes", three.stop().await);
+    run.say("the loss of all hosts…");
+    let [outage, lost] = each(run.keep("the recovery", recovery::worst(run, sizes).await));
+    run.say("one node…");
+    let cached = run.keep("the cached reads", alone::cached_reads(run, sizes).await);
+    let batched = run.keep("the batches", alone::batched_writes(run, sizes).await);
+    let metrics = run.keep("the metrics", crate::metrics::share(sizes.documents as u64, sizes.length / 2).await);
+    rows.extend([
+        row("conflicts detected", detected, "/s", AtLeast(10_000.0)),
+        row("conflicts resolved", resolved, "/s", AtLeast(1_000.0)),
+        row("CRDT merges", merged, "/s", AtLeast(5_000.0)),
+        row("a vote", vote, "ms", AtMost(100.0)),
+        row("a notification", notification, "ms", AtMost(100.0)),
+        row("checkpoints", checkpoints, "/s", AtLeast(100.0)),
+        row("recovery", outage, "s", AtMost(30.0)),
+        row("writes lost with all hosts", lost, "s", AtMost(1.0)),
+        row("cached reads", cached, "/s", AtLeast(100_000.0)),
+        row("batched writes", batched, "/s", AtLeast(50_000.0)),
+        row("saved by compression", compression, "%", AtLeast(50.0)),
+        row("saved by partial updates", partial, "%", AtLeast(80.0)),
+        row("processor time of an idle node", processor, "% of a core", AtMost(2.0)),
+        row("memory of an idle node", memory, "MB", AtMost(45.0)),
+        row("cost of the metrics", metrics, "%", AtMost(1.0)),
+    ]);
+}
+
+fn each<const N: usize>(figures: Option<[f64; N]>) -> [Option<f64>; N] {
+    figures.map_or([None; N], |figures| figures.map(Some))
+}
+
+/// Starts a cluster with the default settings and these flags, and waits for its voters.
+pub(super) async fn start(run: &Run, name: &str, nodes: usize, flags: &[String]) -> Result<Driver, Error> {
+    let (names, dir) = ((0..nodes).map(node_name).collect(), directory(Some(run.dir().join(name)))?.0);
+    let cluster =
+        Driver::start(Plan { names, dir, host_report: true, flags: flags.to_vec(), ..Plan::default() }).await?;
+    cluster.wait_for_quorum().await?;
+    Ok(cluster)
+}
+
+fn explain(page: &mut Page, Sizes { contested, documents, samples, total_losses, .. }: Sizes) {
+    page.paragraph("Unless a line says otherwise, a client sends requests over HTTP to three nodes on loopback.");
+    page.list(&[
+        format!(
+            "**Conflicts.** Both sides of a partition write {contested} documents. The time begins with the heal, and \
+             ends when a node has listed all conflicts. Then 64 clients resolve them, each with a request of its own."
+        ),
+        "**Merges.** Both sides increment as many counters. The time ends when all nodes are equal.".to_owned(),
+        format!(
+            "**A vote** grants a new lock. **A notification** counts from a write request to its event at another \
+             node. Both are medians of {samples}."
+        ),
+        format!(
+            "**Checkpoints.** A node has over {documents} documents. A client writes one, asks for a checkpoint, and \
+             repeats this. Each checkpoint is verified."
+        ),
+        format!(
+            "**Recovery.** Three nodes with {documents} documents ship to a directory, and are killed during writes. \
+             The time ends when a restored node has taken a write. The loss is the age of the oldest lost write. Both \
+             are the worst of {total_losses}."
+        ),
+        "**Cached reads** are hits in the cache of an embedded node, on one thread. **Batched writes** create \
+         documents of 100 bytes on a single node, from 8 clients."
+            .to_owned(),
+        "**Compression** counts the frames over 1 KiB, while batches create documents that resemble VMs. **A partial \
+         update** changes one of their 20 fields. Its bytes on the network are compared with those of a new document."
+            .to_owned(),
+        "**The memory** is resident, and includes the program.".to_owned(),
+        "**The metrics** are a share of the processor time of one busy node. It has history and checkpoints off, which \
+         makes this share larger."
+            .to_owned(),
+    ]);
+}
