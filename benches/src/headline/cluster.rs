@@ -108,7 +108,7 @@ pub async fn checkpoints(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
 /// The conflicts that are detected, and those that are resolved, in each second.
 pub async fn conflicts(cluster: &Driver, sizes: Sizes) -> Result<[f64; 2], Error> {
     let client = cluster.node(0)?.client;
-    let schema = json!({ "fields": { "owner": { "type": "contested" } } });
+    let schema = json!({ "fields": { "owner": { "type": "contested", "resolver": "manual" } } });
     client.call::<Value>(Method::PUT, "/v1/schemas/disputed", &schema).await?;
     let write = |side: usize, n| documents::put(&format!("disputed/{n}"), json!({ "owner": side }));
     let start = diverge(cluster, sizes, write).await?;

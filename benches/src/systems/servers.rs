@@ -118,13 +118,16 @@ pub async fn version(system: Protocol) -> Result<String, String> {
     version.map(str::to_owned).ok_or_else(|| left_out(format!("`{program} --version` prints no version")))
 }
 
-/// Finds free ports. All ports stay bound until the last one is found, so they are all different.
+/// Finds free ports. All ports stay bound until the last one is found, so they are all different. They lie below those
+/// that the kernel hands out, because any new socket could take one of those before the server has started.
 pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Error> {
-    let find = || -> std::io::Result<Vec<u16>> {
-        let held = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
-        held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
-    };
-    find().map_err(|error| Error::Failed(format!("cannot find a free port: {error}")))
+    const TRIES_MAX: usize = 1_000;
+    let bind = |port: u16| Some((port, TcpListener::bind(("127.0.0.1", port)).ok()?));
+    let held = Vec::from_iter((0..TRIES_MAX).filter_map(|_| bind(rand::random_range(10_000..32_768))).take(count));
+    match held.len() == count {
+        true => Ok(held.iter().map(|(port, _)| *port).collect()),
+        false => Err(Error::Failed("cannot find a free port between 10000 and 32767 on 127.0.0.1".to_owned())),
+    }
 }
 
 /// The addresses of these ports. The one with the index `leader` is first.
