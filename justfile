@@ -9,7 +9,7 @@ with_consul := "source .ci/env && PATH=$CI_TOOLS/consul/bin:$PATH python3 -B"
 default:
     @just --list
 
-# Run all steps of CI, or only some: `just check format clippy`.
+# Run the usual steps of CI, or the named ones: `just check clippy features rustdoc`.
 check *steps:
     .ci/run {{steps}}
 
@@ -253,5 +253,5 @@ package-test:
 
 # Before a release: everything of `just check`, and the tests that it leaves out.
 release-check: check s3 timed fuzz-api merges
-    .ci/run features rustdoc readme quic
+    .ci/run clippy features rustdoc readme quic
     cargo run --locked --profile checked -- sim mutants
