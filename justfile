@@ -1,4 +1,4 @@
-# `just` lists the recipes. `just check` is exactly what CI runs.
+# `just` lists the recipes. `just check` is the main job of CI.
 
 set shell := ["bash", "-cu"]
 
