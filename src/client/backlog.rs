@@ -40,6 +40,11 @@ impl Backlog {
         priority: Priority,
         writes_max: usize,
     ) -> Result<oneshot::Receiver<WriteResult>, SessionError> {
+        if size(&request) > BYTES_MAX {
+            let (size, max) = (size(&request), BYTES_MAX / 2);
+            let text = format!("this write has {size} bytes, and a node accepts at most {max}: split the data");
+            return Err(SessionError::Invalid(text));
+        }
         let full = || SessionError::QueueFull { writes_max, bytes_max: BYTES_MAX };
         let is_same = |other: &Request| document(&request).is_some() && document(other) == document(&request);
         let lower = self.writes.range((Reverse(priority), u64::MAX)..).map(|(at, (write, _))| (*at, &**write));
@@ -106,4 +111,19 @@ fn size(request: &Request) -> usize {
 
 fn document(request: &Request) -> Option<&str> {
     request.path.strip_prefix("/v1/docs/")?.split('?').next()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_write_that_can_never_fit_is_not_blamed_on_the_queue() {
+        let body = Some(Body::json(json!("x".repeat(BYTES_MAX))));
+        let request = Request { body, ..Request::get("/v1/docs/notes/a".to_owned()) };
+        let refused = Backlog::default().add(request, Priority::High, 10).unwrap_err();
+        assert!(matches!(&refused, SessionError::Invalid(text) if text.contains("split")), "{refused}");
+    }
 }

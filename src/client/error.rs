@@ -132,7 +132,7 @@ pub enum SessionError {
         /// The limit for the size of their bodies.
         bytes_max: usize,
     },
-    /// A name, or the answer to a read, is malformed or too large. Nothing was changed.
+    /// A name, a write, or the answer to a read, is malformed or too large. Nothing was changed.
     #[error("{0}")]
     Invalid(String),
 }
