@@ -50,6 +50,10 @@ cluster nodes="3":
 bench *args:
     cargo run --profile dist --bin folkmoot-bench -- {{args}}
 
+# Measure the main figures, each beside its goal. Needs an idle machine.
+headline out="docs/internals":
+    cargo run --profile dist --bin folkmoot-bench -- headline --out {{out}}
+
 # Compare with etcd, Redis and NATS, and check all targets (Debian: etcd-server, redis-server, nats-server).
 bench-peers out="docs/internals" *args:
     cargo run --profile dist --bin folkmoot-bench -- peers --out {{out}} {{args}}

@@ -31,5 +31,5 @@ class ProgramHook(BuildHookInterface):  # type: ignore[type-arg]
         self._scratch.cleanup()
 
     def _build(self) -> Path:
-        subprocess.run(["cargo", "build", "--release", "--locked"], cwd=self.root, check=True)
+        subprocess.run(["cargo", "build", "--release", "--locked", "--features", "s3"], cwd=self.root, check=True)
         return Path(self.root, os.getenv("CARGO_TARGET_DIR", "target"), "release/folkmoot")
