@@ -174,7 +174,8 @@ class _VmLock(AsyncLock):
     def _body(self, holder: str | None) -> Object:
         return {"worker": holder or socket.gethostname()}
 
-    def _lease(self, body: Object, token: int) -> Lease:
+    def _lease(self, body: Object, token: int, asked: float = 0) -> Lease:
+        # A VM always starts with a renewal, which also tells whether it must stay stopped.
         lease = _VmLease(self._nodes, self._path, token, body["lease_ms"] / 1000, self._lost)
         lease.members = {"worker": body["worker"]}
         return lease

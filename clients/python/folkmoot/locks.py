@@ -125,18 +125,20 @@ class AsyncLock:
         # With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
         return {"holder": holder or f"{socket.gethostname()}-{os.getpid()}", "request": secrets.token_hex(16)}
 
-    def _lease(self, body: dict[str, Any], token: int) -> leases.Lease:
-        return leases.Lease(self._nodes, self._path, token, body["lease_ms"] / 1000, self._lost)
+    def _lease(self, body: dict[str, Any], token: int, asked: float = -math.inf) -> leases.Lease:
+        return leases.Lease(self._nodes, self._path, token, body["lease_ms"] / 1000, self._lost, asked)
 
     async def _acquire(self, body: dict[str, Any], wait: float) -> tuple[leases.Lease, int]:
-        deadline, nodes, is_unsure = leases.now() + wait, self._nodes, False
+        # A repeat can get the grant of the first attempt.
+        asked = leases.now()
+        deadline, nodes, is_unsure = asked + wait, self._nodes, False
         node, retry, late_failures = nodes.current, nodes.retry(), 0
         try:
             while True:
                 left = max(deadline - leases.now(), 0)
                 try:
                     token = await self._ask(node, body, min(left, self._TURN_MAX))
-                    return self._lease(body, token), token
+                    return self._lease(body, token, asked), token
                 except FolkmootError as error:
                     is_held = isinstance(error, Refused) and error.code == "held"
                     is_unsure = (is_unsure or isinstance(error, OutcomeUnknown)) and not is_held

@@ -33,6 +33,7 @@ class Host:
             if self.requests:
                 self.idle.set()
                 await asyncio.Event().wait()
+        if request.method == "POST":
             self.now += self.claim_time
         self.requests.append(request.method)
         if request.method == "PUT":
@@ -114,14 +115,18 @@ def test_a_cancelled_task_is_renewed_during_the_cleanup(host: Host) -> None:
     assert host.requests == ["POST", "PUT", "PUT", "PUT", "DELETE"]
 
 
+@both
 @pytest.mark.parametrize("claim_time, expected", [(1, ["POST"]), (LEASE * 2, ["POST", "PUT"])])
-def test_a_worker_renews_a_late_claim_before_it_starts(host: Host, claim_time: float, expected: list[str]) -> None:
-    host.claim_time, before = claim_time, list[str]()
+def test_only_a_late_grant_is_renewed_before_the_handler_starts(
+    host: Host, kind: str, claim_time: float, expected: list[str]
+) -> None:
+    host.claim_time, before, started = claim_time, list[str](), asyncio.Event()
 
     async def handle(_: Any) -> None:
         before.extend(host.requests)
+        started.set()
 
-    host.run("task", handle, lambda _: host.idle.wait())
+    host.run(kind, handle, lambda _: started.wait())
     assert before == expected
 
 

@@ -1,5 +1,6 @@
 // Runs a function under a lock.
 
+import { now } from "./clock.js";
 import { LockLost, OutcomeUnknown, Refused, Unavailable, temporary } from "./errors.js";
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { DECISION_MS, Lease } from "./leases.js";
@@ -78,8 +79,11 @@ export class Lock {
   }
 
   async #run<T>(handler: LockHandler<T>, body: Body, waitMs: number, stop: AbortSignal): Promise<T> {
+    // A repeat can get the grant of the first attempt. A VM has no request id, and always starts with a renewal, which
+    // also tells whether it must stay stopped.
+    const asked = body.request ? now() : undefined;
     const token = await this.#acquire(body, waitMs, stop);
-    const lease = this.#lease(body, token);
+    const lease = this.#lease(body, token, asked);
     try {
       await lease.guard((signal) => handler(token, signal), stop);
       const { outcome } = lease;
@@ -141,8 +145,8 @@ export class Lock {
     if (grant) await this.#release(this.#lease(body, grant.token));
   }
 
-  #lease({ lease_ms, worker }: Body, token: number): Lease {
-    const lease = new this.#kind.Lease(this.#nodes, this.#path, token, lease_ms, (reason) => this.#lost(reason));
+  #lease({ lease_ms, worker }: Body, token: number, asked?: number): Lease {
+    const lease = new this.#kind.Lease(this.#nodes, this.#path, token, lease_ms, (why) => this.#lost(why), asked);
     return Object.assign(lease, { members: { worker } });
   }
 

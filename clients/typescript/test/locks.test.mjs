@@ -23,7 +23,7 @@ function fake(answer) {
 test("the client repeats its request with one id, and releases the lock after an error", async () => {
   const [client, sent] = fake((sent) => [problem(504, "undecided"), problem(423, "held")][sent.length - 1]);
   await assert.rejects(client.lock("l").run((token) => Promise.reject(new Error(`under ${token}`))), /under 7/);
-  assert.deepEqual(sent.map(({ method }) => method), ["POST", "POST", "POST", "PUT", "DELETE"]);
+  assert.deepEqual(sent.map(({ method }) => method), ["POST", "POST", "POST", "DELETE"]);
   assert.match(sent[0].request, /^[0-9a-f]{32}$/);
   assert.deepEqual([sent[1].request, sent[2].request], [sent[0].request, sent[0].request]);
   await client.close();
@@ -47,10 +47,13 @@ test("the wait ends if no node has a quorum", { timeout: 20_000 }, async (t) => 
   await assert.rejects(client.lock("l").run(assert.fail, { waitMs: 50 }), { code: "no-quorum" });
 });
 
-test("the handler does not start after an abort, and the lock is released", async () => {
+test("the handler does not start after an abort, and the lock is released", async (t) => {
+  let now = 0;
+  t.mock.method(performance, "now", () => now);
   for (const methods of [[], ["POST", "PUT", "DELETE"]]) {
     const [stop, reason] = [new AbortController(), new Error("stop")];
-    const [client, sent] = fake((sent) => void (sent.length === 2 && stop.abort(reason)));
+    // The grant comes late, so it needs a renewal.
+    const [client, sent] = fake((sent) => void (sent.length === 1 ? (now += 10_000) : stop.abort(reason)));
     if (!methods.length) stop.abort(reason);
     await assert.rejects(client.lock("l").run(assert.fail, { signal: stop.signal }), reason);
     assert.deepEqual(sent.map(({ method }) => method), methods);
@@ -61,7 +64,7 @@ test("the handler does not start after an abort, and the lock is released", asyn
 test("the handler does not start if the process was paused during the renewal", async (t) => {
   let now = 0;
   t.mock.method(performance, "now", () => now);
-  const [client] = fake((sent) => void (sent.length === 2 && (now += 60_000)));
+  const [client] = fake((sent) => void (sent.length <= 2 && (now += 60_000)));
   await assert.rejects(client.lock("l").run(assert.fail), LockLost);
   await client.close();
 });
