@@ -10,6 +10,12 @@ use super::segment::Segment;
 use super::view::View;
 use crate::clock::{Clock, ReplicaTable};
 
+/// A base holds the whole state, and a busy cluster has a new gap every few seconds. So the bases that close gaps may
+/// take this many bytes per millisecond, apart from their first bytes. That is half of the default retention.
+const BASE_BYTES_PER_MS: u64 = 2;
+const FREE_BASE_BYTES: u64 = 128 << 10;
+const SPACING_MS_MAX: u64 = 3_600_000;
+
 /// The clocks of bases, in the slots of one node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BaseClocks(Vec<(Weak<Segment>, Clock)>);
@@ -42,6 +48,12 @@ impl View {
         let seq = |span: &Span| self.replica_table().slot(&span.replica).map_or(0, |slot| self.live.clock.get(slot));
         Vec::from_iter(ops.spans().iter().map(|span| Span::new(span.replica, span.first, span.last.min(seq(span)))))
             .into()
+    }
+
+    /// The least time between two bases that only close gaps, in milliseconds.
+    pub(super) fn spacing_ms(&self) -> u64 {
+        let bytes = self.bases.last().map_or(0, |base| base.source.bytes() as u64);
+        (bytes.saturating_sub(FREE_BASE_BYTES) / BASE_BYTES_PER_MS).min(SPACING_MS_MAX)
     }
 
     /// The ops that a start contains.

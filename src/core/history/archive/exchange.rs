@@ -420,8 +420,17 @@ impl View {
         let mut own = self.starts().filter(|own| exact_from(*own) <= base.exact_from);
         let lacked = base.covered.without(&self.kept);
         base.at >= self.retained_from()
+            && !self.has_base_near(base.at)
             && self.wanted_of(&base.covered).covers(&base.covered)
             && own.all(|own| !own.map_or(lacked.is_empty(), |own| own.summary.covered.covers(&lacked)))
+    }
+
+    /// True if an own base comes soon after this time, or will come by itself. Each peer closes a gap at another
+    /// moment, and a few more seconds of exact answers are not worth a copy of the state.
+    fn has_base_near(&self, at: HybridTime) -> bool {
+        let later = self.bases.partition_point(|own| own.summary.at < at);
+        let next = self.bases.get(later).or(self.bases.last());
+        later > 0 && next.is_some_and(|own| own.summary.at.ms().abs_diff(at.ms()) < self.spacing_ms())
     }
 }
 

@@ -403,3 +403,22 @@ fn history_that_leaves_no_room_for_a_base_is_deleted_and_begins_again() {
     (32..60).for_each(|n| host.tick(10 * n));
     assert_eq!([200, 600].map(|ms| read(&host.view(), ms)), [None, Some(30)]);
 }
+
+#[test]
+fn frequent_gaps_do_not_multiply_a_large_base() {
+    let (mut host, mut peer, mut value) = (Host::new(FOREVER, 0), Host::new(FOREVER, 0), vec![0; 600_000]);
+    blake3::Hasher::new().finalize_xof().fill(&mut value);
+    let skip_ops = |host: &mut Host, last: u64| {
+        host.live.clock.set(WRITER, last);
+        [0, 200].into_iter().for_each(|ms| host.tick(1_000 * last + ms));
+    };
+    host.write_value(10, &value);
+    (2..30).for_each(|last| skip_ops(&mut host, last));
+    assert_eq!(host.view().bases.len(), 1);
+    peer.write_value(10, &value);
+    skip_ops(&mut peer, 29);
+    host.talk(Exchange::new(100, 0), &[peer]);
+    assert_eq!(host.view().bases.len(), 1, "the base of a peer is no cheaper");
+    host.tick(300_000);
+    assert_eq!((host.view().bases.len(), read(&host.view(), 300_001)), (2, Some(1)));
+}

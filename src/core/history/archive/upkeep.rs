@@ -74,6 +74,8 @@ pub struct Upkeep {
     gap_ms: u64,
     /// Missing ops, and the time at which they were first noticed.
     gap: Option<(Ranges, u64)>,
+    /// The time at which a base was last due for a gap.
+    gap_closed_ms: Option<u64>,
     /// The snapshot for the next base. It waits until its ops are committed.
     snapshot: Option<Snapshot>,
     repaired: u64,
@@ -106,6 +108,7 @@ impl Upkeep {
             retention,
             gap_ms,
             gap,
+            gap_closed_ms: None,
             snapshot,
             repaired,
             paused_until_ms,
@@ -200,7 +203,13 @@ impl Upkeep {
         let gaps = view.gaps(start);
         self.gap.take_if(|(gap, _)| !gap.overlaps(&gaps));
         if !gaps.is_empty() {
-            return now.mono_ms >= self.gap.get_or_insert((gaps, now.mono_ms)).1 + self.gap_ms;
+            let spacing_ms = view.spacing_ms().min(self.retention.base_ms);
+            let is_due = now.mono_ms >= self.gap.get_or_insert((gaps, now.mono_ms)).1 + self.gap_ms
+                && self.gap_closed_ms.is_none_or(|closed_ms| now.mono_ms >= closed_ms + spacing_ms);
+            if is_due {
+                self.gap_closed_ms = Some(now.mono_ms);
+            }
+            return is_due;
         }
         let is_later = |ops: &&Arc<Segment>| {
             start.is_none_or(|base| !base.summary.covered.covers(&view.wanted_of(&ops.summary.covered)))
