@@ -83,6 +83,8 @@ enum Progress {
 struct Attempts {
     progress: Progress,
     failures: u32,
+    /// True if the current attempt has met another node at the peer's only address.
+    is_displaced: bool,
     last_error: Option<String>,
     logged_at: Option<u64>,
 }
@@ -384,7 +386,11 @@ impl Planner {
         attempts.failures += 1;
         attempts.last_error = Some(reason.to_owned());
         // The wait starts when the attempt starts. So the duration of a slow attempt counts as part of the wait.
-        let at = since + self.backoff.wait(attempts.failures, urgency);
+        let at = match std::mem::take(&mut attempts.is_displaced) {
+            // Each attempt costs the new node there a handshake, and all members may try.
+            true => since + self.backoff.wait(u32::MAX, Urgency::None),
+            false => since + self.backoff.wait(attempts.failures, urgency),
+        };
         attempts.progress = Progress::Waiting { at: at.max(now + FIRST_JITTER_MS) };
         let should_log =
             !is_self && !is_relayed && attempts.logged_at.is_none_or(|logged| now >= logged + LOG_EVERY_MS);
@@ -405,6 +411,8 @@ impl Planner {
             seed.learned = None;
             seed.is_self = obtained == self.local;
         }
+        let has_no_other = self.addresses(&expected).iter().all(|known| known == address);
+        self.peers.get_mut(&expected).into_iter().for_each(|peer| peer.attempts.is_displaced = has_no_other);
         self.on_discovered(obtained, vec![address.clone()], now);
     }
 
@@ -624,7 +632,7 @@ impl Peer {
 
 impl Attempts {
     fn at(at: u64) -> Self {
-        Self { progress: Progress::Waiting { at }, failures: 0, last_error: None, logged_at: None }
+        Self { progress: Progress::Waiting { at }, failures: 0, is_displaced: false, last_error: None, logged_at: None }
     }
 
     fn waits_until(&self) -> Option<u64> {

@@ -186,6 +186,18 @@ fn a_member_that_lost_its_id_is_dialled_under_its_new_one() {
 }
 
 #[test]
+fn a_seed_or_member_whose_address_has_another_node_is_dialled_rarely() {
+    for mut planner in [with_book(&[1]), planner(vec![(addr(1), Some(node(1)))])] {
+        planner.set_urgent(true, 0);
+        assert_eq!(targets(planner.due(1_000)), [Target::Peer(node(1))]);
+        planner.on_wrong_peer(node(1), &addr(1), node(2), 1_000);
+        planner.on_failed(&Target::Peer(node(1)), "wrong peer", 1_000);
+        assert_eq!(targets(planner.due(15_000)), [Target::Peer(node(2))]);
+        assert_eq!(targets(planner.due(31_000)), [Target::Peer(node(1))]);
+    }
+}
+
+#[test]
 fn a_seed_that_is_this_node_is_not_dialled_again() {
     let mut planner = planner(vec![(addr(7), None), (addr(8), Some(node(0)))]);
     assert_eq!(targets(planner.due(0)), [Target::Seed(0)]);
