@@ -230,6 +230,18 @@ fn a_link_that_breaks_again_and_again_does_not_hide_the_lag() {
 }
 
 #[test]
+fn the_time_in_which_a_member_was_away_is_no_lag() {
+    let mut cluster = Watched::of(
+        "fault = [{ at = '3s', kind = 'disk-full', node = 2, heal = '120s' },
+                  { at = '5s', kind = 'disk-full', node = 1, heal = '120s' },
+                  { at = '5s', kind = 'isolate', node = 1, heal = '60s' }]
+         workload = { rate = 2, until = '120s' }",
+    );
+    let mut lags = |second| cluster.run_until(second).firing().contains(&"node-1 lag node-2".to_owned());
+    assert_eq!([lags(85), lags(115)], [false, true]);
+}
+
+#[test]
 fn checkpoints_become_stale_while_they_cannot_be_written() {
     let full = "fault = [{ at = '400s', kind = 'disk-full', node = 0, heal = '1270s' }]
                 cluster.nodes = 1\nworkload.rate = 0";

@@ -49,7 +49,9 @@ pub static BUILT_INS: [BuiltIn; 40] = [
     state("not_joined", Warning, Members, "This node does not have the data of its cluster")
         .after(60)
         .advise("Check that a member runs, and that this host reaches it. See `folkmoot status`"),
+    // A host that was just replaced counts as alive for a moment.
     state("name_shared", Critical, Members, "Two live members have the same name")
+        .after(10)
         .advise("Set another name on one of these hosts, and restart its node"),
     // A member that was upgraded while it was off needs a moment to announce its version.
     state("outdated_member", Warning, Members, "A member runs an older version, and may show other merged values")

@@ -59,8 +59,8 @@ pub struct Sample {
 #[derive(Debug, Default)]
 pub struct Sampler {
     marks: Marks,
-    /// The time of the last sample in which each member was connected, in ms.
-    connected_ms: BTreeMap<NodeId, u64>,
+    /// The times of the first and the last sample in which each member was connected, in ms.
+    connected_ms: BTreeMap<NodeId, (u64, u64)>,
     /// The replica's incidents at the last sample.
     seen: Vec<(u64, Incident)>,
 }
@@ -123,15 +123,17 @@ impl Sampler {
 
     fn measure_lag(&mut self, replica: &Replica, sample: &mut Sample, now: Now) {
         for (node, _) in connected(replica) {
-            self.connected_ms.insert(*node, now.mono_ms());
+            self.connected_ms.entry(*node).or_insert((now.mono_ms(), 0)).1 = now.mono_ms();
         }
-        self.connected_ms.retain(|_, at_ms| now.mono_ms().saturating_sub(*at_ms) < LINK_GAP_MS);
+        self.connected_ms.retain(|_, (_, at_ms)| now.mono_ms().saturating_sub(*at_ms) < LINK_GAP_MS);
         let members: Vec<_> =
             self.connected_ms.keys().filter_map(|node| Some((node, replica.peers().get(node)?))).collect();
         self.marks.advance(replica.disk().durable(), members.iter().map(|(_, peer)| &peer.durable), now.mono_ms());
         for (node, peer) in members {
             let lag_ms = self.marks.lag_ms(&peer.durable, peer.durable_at_ms(now));
             sample.lag_ms = sample.lag_ms.max(lag_ms);
+            // A member that has just come is not slow. On a quiet link, its report from the catch-up stays for long.
+            let lag_ms = lag_ms.min(peer.durable_at_ms(now).saturating_sub(self.connected_ms[node].0));
             if lag_ms >= 1_000 {
                 let (host, seconds) = (name_of(replica, node), lag_ms / 1_000);
                 let text = format!("the disk of {host} lacks writes that this node had {seconds} s ago");
@@ -211,8 +213,8 @@ fn outdated_members(replica: &Replica) -> impl Iterator<Item = Condition> {
     replica.members().outdated().filter(runs).map(|node| {
         let host = name_of(replica, &node);
         let text = format!(
-            "{host} runs version 0.2, but the cluster uses newer features. It loses no data, but may show other merged \
-             values. Upgrade Folkmoot on {host}"
+            "{host} runs version 0.2, but the cluster uses newer features. It may show other merged values, and a \
+             counter that is set there can get a wrong value. Upgrade Folkmoot on {host}"
         );
         let details = json!({ "host": host });
         Condition { subject: host, ..with(Condition::new("outdated_member", text), details) }
