@@ -66,7 +66,8 @@ pub enum MembersCommand {
     /// Use the features of this version now, although some members run an older one
     ///
     /// The cluster does this by itself when every member is upgraded, or has been away for an hour. The older members
-    /// lose no data, but may show other merged values, and cannot become voters. This cannot be undone.
+    /// may show other merged values, so upgrade them before they write again. They cannot become voters. Manual
+    /// failover still waits for them. This cannot be undone, and no upgraded host can go back.
     OpenGate {
         /// Really open the gate. Without this option, the command only shows what would happen
         #[arg(long)]

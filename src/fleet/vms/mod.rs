@@ -218,7 +218,7 @@ pub enum VmError {
         worker: String,
     },
     /// A member would ignore manual failover.
-    #[error("manual failover needs this version on all members: upgrade those that `folkmoot status` names")]
+    #[error("manual failover needs this version on all members: `folkmoot status` or `alerts` names the old ones")]
     OldMembers,
     /// No standby waits for the VM on this worker.
     #[error(

@@ -24,8 +24,8 @@ impl Cluster {
         Self { members, monitor }
     }
 
-    /// Lets the cluster use the features of this version, although some members run an older one. These members lose
-    /// no data, but may show other merged values. **This cannot be undone.**
+    /// Lets the cluster use the features of this version, although some members run an older one. These members
+    /// may then show other merged values. **This cannot be undone.**
     pub async fn open_gate(&self) -> Result<GateView, ClusterError> {
         self.members.open_gate().await
     }

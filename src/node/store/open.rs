@@ -27,9 +27,10 @@ use super::redb::{self, Redb};
 use super::sled::{self, Sled};
 use super::watermark::{self, Watermark};
 
-/// The version of the store format. Raise it for each new kind of row, and for each change of the bytes of a value. A
-/// node opens only stores of this version.
-const VERSION: u32 = 6;
+/// The version of the store format. Raise it for each new kind of row, and for each change of the bytes of a value.
+const VERSION: u32 = 7;
+/// The format of version 0.2. A store keeps it until the gate opens, so that its host can go back.
+const VERSION_BEFORE_GATE: u32 = 6;
 const MAGIC: &str = "folkmoot-store";
 const FORMAT: &str = "FORMAT";
 /// A longer `FORMAT` file counts as damaged.
@@ -53,7 +54,7 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
         durable::create_dir(&dir, 0o700).map_err(io)?;
         watermark::create(&dir).map_err(io)?;
         LogDir::of(&dir, cipher).create().map_err(io)?;
-        write_format(&dir, kind, cipher).map_err(io)?;
+        write_format(&dir, kind, cipher.map(Cipher::fingerprint)).map_err(io)?;
     }
     super::redo::remove_unfinished(&dir);
     let mut store = open_files(&dir, kind, cipher)?;
@@ -67,12 +68,18 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
     Ok(store)
 }
 
-fn write_format(dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> io::Result<()> {
-    let line = match cipher {
-        Some(cipher) => format!("{MAGIC} {VERSION} {kind} key-{}\n", cipher.fingerprint()),
+fn write_format(dir: &Path, kind: StoreKind, key: Option<String>) -> io::Result<()> {
+    let line = match key {
+        Some(key) => format!("{MAGIC} {VERSION} {kind} key-{key}\n"),
         None => format!("{MAGIC} {VERSION} {kind}\n"),
     };
     durable::write_file(&dir.join(FORMAT), line.as_bytes(), 0o600)
+}
+
+/// Gives the store the format of this version, so that older programs refuse it. The caller holds the directory's lock.
+pub(crate) fn raise_format(data_dir: &Path) -> Result<(), OpenError> {
+    let Some(found) = format_of(data_dir)?.filter(|found| found.version < VERSION) else { return Ok(()) };
+    write_format(&store_dir(data_dir), found.kind, found.key).map_err(|cause| OpenError::Io { cause })
 }
 
 /// True if the data directory has a store that says that it is encrypted.
@@ -164,9 +171,9 @@ pub enum OpenError {
         found: u32,
     },
     /// An older version wrote the store.
-    #[error("{dir} has the format {found}, but this version of folkmoot needs the format {VERSION}; nothing was \
-             changed. Start the older version, and save the data with `folkmoot export`. Then start this version with \
-             an empty --data-dir, and run `folkmoot import`", dir = dir.display())]
+    #[error("{dir} has the format {found}, but this version of folkmoot needs at least {VERSION_BEFORE_GATE}; \
+             nothing was changed. Start the older version, and save the data with `folkmoot export`. Then start this \
+             version with an empty --data-dir, and run `folkmoot import`", dir = dir.display())]
     OlderFormat {
         /// The directory of the store.
         dir: PathBuf,
@@ -268,8 +275,8 @@ pub fn read_format(dir: &Path) -> Result<Option<StoreFormat>, OpenError> {
     match version {
         // Check the version first, because a newer format may have a kind that is unknown here.
         found if found > VERSION => Err(OpenError::NewerFormat { dir: dir.to_owned(), found }),
-        found @ 1..VERSION => Err(OpenError::OlderFormat { dir: dir.to_owned(), found }),
-        VERSION if words.next().is_none() => kind
+        found @ 1..VERSION_BEFORE_GATE => Err(OpenError::OlderFormat { dir: dir.to_owned(), found }),
+        VERSION_BEFORE_GATE..=VERSION if words.next().is_none() => kind
             .parse()
             .map(|kind| Some(StoreFormat { version, kind, key }))
             .map_err(|_| damaged("names an unknown backend")),

@@ -48,7 +48,11 @@ async fn an_admin_opens_the_gate_of_version_0_2_and_a_restored_cluster_starts_op
     let policy = json!({ "rules": [{ "name": "r", "resolver": "vote", "fallback": ["max"], "escalate": escalate }] });
     let refused = node.http.ask("PUT", "/v1/policies/timeout", &[], policy.clone()).await;
     assert!(refused.status == 422 && refused.json().to_string().contains("version 0.2"), "{refused:?}");
+    // Version 0.2 opens the store only while it has its old format.
+    let format = async || fs::read_to_string(dir.join("ash/store/FORMAT")).unwrap();
+    assert_eq!(format().await, "folkmoot-store 6 sled\n");
     node.http.post("/v1/cluster/open-gate", json!({})).await.ok();
+    eventually("the new format", format, |format| format == "folkmoot-store 7 sled\n").await;
     node.http.ask("PUT", "/v1/policies/timeout", &[], policy).await.ok();
     node.stop().await;
     let mut node = launch(dir, "ash", "sled").start().await;

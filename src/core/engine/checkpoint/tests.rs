@@ -143,7 +143,7 @@ fn a_register_supplies_a_decision_that_the_document_lacks() {
 #[test]
 fn a_checkpoint_of_another_format_is_refused_by_its_number() {
     assert_eq!(Header::read(b"fkcp\x01"), Err(CheckpointError::OlderFormat(1)));
-    assert_eq!(Header::read(b"fkcp\x04"), Err(CheckpointError::NewerFormat(4)));
+    assert_eq!(Header::read(b"fkcp\x05"), Err(CheckpointError::NewerFormat(5)));
 }
 
 #[test]
@@ -181,4 +181,18 @@ fn a_verification_notices_a_change_that_no_file_has() {
     net.put(0, "notes/b", json!({ "n": 3 }));
     let files = [full.to_bytes(), take(&mut net, Some(&wrong), None).to_bytes()];
     assert!(matches!(Chain::of(&files).unwrap().verify(), Err(CheckpointError::Damaged { .. })));
+}
+
+#[test]
+fn a_checkpoint_has_the_format_of_version_0_2_only_until_the_gate_opens() {
+    let mut net = TestCluster::of_version_0_2(2, Default::default());
+    for (node, start) in [(0, b"fkcp\x03"), (1, b"fkcp\x04")] {
+        net.upgrade(node);
+        net.settle();
+        let (file, mut folded) = (take(&mut net, None, None).to_bytes(), Vec::new());
+        let files = std::slice::from_ref(&file);
+        let header = Chain::of(files).unwrap().verify().unwrap();
+        Chain::of(files).unwrap().fold(&header, |piece| folded.extend(piece)).unwrap();
+        assert!(file.starts_with(start) && folded.starts_with(start));
+    }
 }

@@ -8,7 +8,7 @@
 //! cluster without a quorum forever.
 //!
 //! An idle voter writes no ops, but it still makes promises. So it also counts its commits with votes, and reports this
-//! number. The peers keep whichever has risen last.
+//! number. Once the gate is open, the peers keep whichever has risen last.
 
 use serde::{Deserialize, Serialize};
 

@@ -212,9 +212,11 @@ impl Replica {
                 if self.membership().link_liveness(&peer) != Liveness::Alive {
                     self.update_liveness(now);
                 }
+                // Until the gate opens, this node may go back to version 0.2, which would read the votes as ops.
+                let votes = pulse.filter(|_| self.members().is_gate_open()).map(|pulse| pulse.votes);
                 if let Some(record) = self.peers.get_mut(&peer) {
                     record.on_timestamps(times, pulse.map_or(Beat::Steady, |it| it.beat), &self.state.clock, now);
-                    pulse.into_iter().for_each(|pulse| self.consensus.note_votes(peer, record, pulse.votes));
+                    votes.into_iter().for_each(|votes| self.consensus.note_votes(peer, record, votes));
                 }
                 self.drive(now, |consensus, _| consensus.handle_version(peer, voters));
                 if must_answer {
