@@ -106,7 +106,7 @@ def test_a_suspended_holder_does_not_continue(monkeypatch: pytest.MonkeyPatch, i
 
     async def send(nodes: Nodes, node: int, request: Request, **options: Any) -> Answer:
         nonlocal now
-        now += 3_600 if request.method == "PUT" and not is_started else 0
+        now += 3_600 if request.method in ("POST", "PUT") and not is_started else 0
         return Answer({"token": 1}, {})
 
     async def hold(_: int) -> None:
