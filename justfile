@@ -235,12 +235,16 @@ doc:
 linearizable scenario="simulations/chaos/voters-change.toml" seed="1":
     export FOLKMOOT_SCENARIO={{scenario}} FOLKMOOT_SEED={{seed}}; {{it}} linearizability
 
-# Upgrade a working cluster host by host, from the version of this commit. The default is 0.2.0.
-upgrade commit="3057de0c":
-    rm -rf target/previous/source && mkdir -p target/previous/source
-    git archive {{commit}} | tar -x -C target/previous/source
-    cd target/previous/source && cargo build --locked --bin folkmoot --target-dir ..
-    export FOLKMOOT_PREVIOUS=$PWD/target/previous/debug/folkmoot; {{it}} compatibility::upgrade
+# Upgrade a working cluster host by host, from the version of this commit. The default is 0.3.0.
+upgrade commit="47bd2562":
+    #!/usr/bin/env bash
+    set -euo pipefail
+    previous=$(realpath -m "${CARGO_TARGET_DIR:-target}/previous")
+    rm -rf "$previous/source" && mkdir -p "$previous/source"
+    git archive {{commit}} | tar -xm -C "$previous/source"
+    (cd "$previous/source" && cargo build --locked --bin folkmoot --target-dir "$previous")
+    export FOLKMOOT_PREVIOUS=$previous/debug/folkmoot
+    {{it}} compatibility::upgrade
 
 # Record the fixtures of a new version. See "Change a format" in CONTRIBUTING.md.
 fixtures:

@@ -39,6 +39,7 @@ fn describe(event: &Event) -> String {
         Event::Neighbours => "needs other links".to_owned(),
         Event::ClusterKnown(_) => "knows its cluster".to_owned(),
         Event::Refused { peer, refusal } => plain(&format!("{peer} refuses this node: {refusal:?}")),
+        Event::ClosedGate { peer } => format!("refuses {peer}, whose gate is closed"),
         Event::CaughtUp { peer, cells, took_ms, .. } => format!("caught up with {peer}: {cells} cells in {took_ms} ms"),
         Event::Incident(incident) => format!("raises the alert {}", incident.kind()),
         Event::ConflictDetected(conflict) => of(conflict, "is detected"),
@@ -169,7 +170,7 @@ impl Driver {
             Event::Refused { refusal: Refusal::NameTaken { .. }, .. } => {
                 self.world.due_at(host, self.world.now_us, Due::Refused)
             }
-            Event::AtWork => {}
+            Event::AtWork | Event::ClosedGate { .. } => {}
             Event::Liveness { .. } | Event::Neighbours | Event::ClusterKnown(_) | Event::Refused { .. } => {}
         }
     }

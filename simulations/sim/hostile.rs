@@ -9,7 +9,7 @@ use folkmoot_core::document::batch::{Batch, Dots, FullIds, OpReader, OpRef, OpWr
 use folkmoot_core::document::plan::{Edit, Write};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::keys::Keys;
-use folkmoot_core::engine::message::{Digests, Message};
+use folkmoot_core::engine::message::{Beat, Digests, Message, Pulse};
 
 use super::driver::Driver;
 use super::fault::Attack;
@@ -152,7 +152,7 @@ fn lie(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
             has_data: true,
             times: Default::default(),
             standing: Default::default(),
-            pulse: None,
+            pulse: Pulse { beat: Beat::Steady, cannot_write: false, votes: 0 },
         }
         .encode()
         .into(),

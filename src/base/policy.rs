@@ -82,7 +82,7 @@ impl To {
 }
 
 impl Rule {
-    /// True if the rule escalates to its fallback. A node of version 0.2 ignores a policy with such a rule.
+    /// True if the rule escalates to its fallback.
     pub fn has_timeout(&self) -> bool {
         self.escalate.is_some_and(Escalate::is_timeout)
     }

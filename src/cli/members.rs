@@ -66,8 +66,8 @@ pub enum MembersCommand {
     /// Use the features of this version now, although some members run an older one
     ///
     /// The cluster does this by itself when every member is upgraded, or has been away for an hour. The older members
-    /// may show other merged values, so upgrade them before they write again. They cannot become voters. Manual
-    /// failover still waits for them. This cannot be undone, and no upgraded host can go back.
+    /// cannot become voters afterwards, and may misread what the others write, so upgrade them soon. This
+    /// cannot be undone, and no upgraded host can go back.
     OpenGate {
         /// Really open the gate. Without this option, the command only shows what would happen
         #[arg(long)]
@@ -121,11 +121,11 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
             let gate = match client.cluster_view().await?.gate {
                 Some(gate) if gate.open => gate,
                 Some(gate) if !yes => {
-                    let risk = "Older members may then show other merged values, and the gate never closes again";
+                    let risk = "Older members may then misread what the others write, and the gate never closes again";
                     return Err(Error::Usage(format!("{}. To open it now, add --yes. {risk}", closed_gate(&gate))));
                 }
                 None => {
-                    let cause = "this node runs version 0.2, or does not have the data of its cluster yet";
+                    let cause = "this node does not have the data of its cluster yet";
                     return Err(Error::Usage(format!("{cause}: ask another member with --api")));
                 }
                 Some(_) => client.members().open_gate().await?,

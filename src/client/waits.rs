@@ -20,9 +20,6 @@ use tokio::time::{sleep, timeout};
 use super::address::segment;
 use super::{CacheClient, Client, DECISION_TIME, Error, LockClient, QueueClient, TaskClient};
 
-/// A node of version 0.2 ends a wait only if its connection is closed. A grant that is on its way gets this time.
-const LAST_WAIT: Duration = Duration::from_millis(200);
-
 /// Releases a lease in the background when it is dropped.
 pub(super) struct Undo(Option<BoxFuture<'static, ()>>);
 
@@ -102,14 +99,14 @@ impl Client {
         }
     }
 
-    /// The withdrawal can overtake its request, so it is repeated. Returns only if the node refuses it.
+    /// The withdrawal can overtake its request, so it is repeated until this future is dropped.
     async fn withdraw(&self, id: &str) {
         let (path, mut pause) = (format!("/v1/waits/{id}"), Duration::from_millis(20));
-        while self.delete(&path).await.err().is_none_or(|error| error.is_temporary()) {
+        loop {
+            let _ = self.delete(&path).await;
             sleep(pause).await;
             pause *= 2;
         }
-        sleep(LAST_WAIT).await;
     }
 
     async fn revocably<T>(

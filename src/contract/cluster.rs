@@ -21,7 +21,7 @@ pub struct ClusterView {
     pub cluster_id: Option<String>,
     /// The addresses that the node contacts while it tries to join a cluster.
     pub joining: Vec<JoiningView>,
-    /// The peers that had no protocol version in common with this node at their last connection.
+    /// The peers that this node refuses, because they share no protocol version with it or their gate is closed.
     pub incompatible: Vec<IncompatiblePeer>,
     /// Whether the cluster uses the features of this version. Null until the node has the data of its cluster.
     pub gate: Option<GateView>,
@@ -122,14 +122,14 @@ pub struct JoiningView {
     pub last_error: Option<String>,
 }
 
-/// A peer that a node refuses because of its protocol versions.
+/// A peer that a node refuses because of its version.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct IncompatiblePeer {
     /// The id of the peer.
     pub node: String,
     /// Its name, or its id if it is not a member.
     pub name: String,
-    /// The versions of both nodes, and which one to upgrade.
+    /// Why the node refuses it, and what helps.
     pub reason: String,
 }
 

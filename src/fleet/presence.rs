@@ -9,9 +9,6 @@
 //! |---|---|
 //! | `true` | the worker sends heartbeats to this node |
 //! | a number | it has stopped; the time of its last heartbeat, in ms since the Unix epoch |
-//!
-//! Version 0.2 knows only the time to live of the heartbeat's field. While it can be reached, each heartbeat is
-//! written.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -90,12 +87,8 @@ impl Presence {
 
     /// The edits that a heartbeat at this node needs now.
     pub fn due(self, replica: &Replica, name: &str) -> Due {
-        let edits = match replica.membership().may_stay_silent() {
-            false => Some(Vec::new()),
-            true if self.holders(replica, name).contains(&replica.id()) => None,
-            true => Some(self.appearance(replica, name)),
-        };
-        Due { presence: self, edits }
+        let is_recorded = self.holders(replica, name).contains(&replica.id());
+        Due { presence: self, edits: (!is_recorded).then(|| self.appearance(replica, name)) }
     }
 
     /// Also removes the keys that are needless now, so that the map stays small. The own key is one of them: an earlier

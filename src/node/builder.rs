@@ -598,7 +598,6 @@ impl Node {
         supervisor.spawn("reports", Ends::WithNode, crate::fleet::messages::send_reports(node.clone()));
         supervisor.spawn("advisor", Ends::WithNode, crate::data::advisor::retrain_on_decisions(node.clone()));
         supervisor.spawn("standing", Ends::WhenDone, crate::runtime::standing::follow(node.inner.clone()));
-        supervisor.spawn("format", Ends::WhenDone, crate::cluster::gate::raise_format(node.clone(), dir.clone()));
         supervisor.spawn("rejoin", Ends::WithNode, crate::cluster::membership::come_back(members.clone()));
         supervisor.spawn(
             "announcement",

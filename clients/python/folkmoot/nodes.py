@@ -239,12 +239,8 @@ class Nodes:
         with suppress(TimeoutError):
             async with asyncio.timeout(RELEASE_MAX):
                 while not asking.done():
-                    try:
+                    with suppress(FolkmootError):
                         await self.send(node, request, is_urgent=True)
-                    except FolkmootError as error:
-                        # A node of version 0.2 ends a wait only if its connection is closed.
-                        if not is_temporary(error) and pause > WITHDRAWAL_WAIT / 4:
-                            return
                     await asyncio.wait([asking], timeout=(pause := 2 * pause))
 
     async def _answers(self, node: int) -> bool:

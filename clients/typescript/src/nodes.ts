@@ -1,7 +1,7 @@
 // Sends requests to the nodes, and moves to the next node after a failure.
 
 import { type FolkmootError, OutcomeUnknown, Refused, Unavailable } from "./errors.js";
-import { isCrowded, isFinal, isLasting, refusal, temporary } from "./errors.js";
+import { isCrowded, isLasting, refusal, temporary } from "./errors.js";
 import { Holders, RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { parse, stringify } from "./json.js";
 import { type Backoff, Retry, type Session, type Warn, scope, sleep } from "./retry.js";
@@ -240,9 +240,7 @@ export class Nodes {
     const ended = asking.finally(() => limit.abort()).catch(() => {});
     // The withdrawal asks the node to answer now. It can overtake the request, so it is repeated.
     for (let pauseMs = 20; !limit.signal.aborted; pauseMs *= 2) {
-      const failure = await this.send(node, withdrawal, undefined, RELEASE_MS_MAX).catch((error) => error);
-      // A node of version 0.2 ends a wait only if its connection is closed.
-      if (failure instanceof Refused && isFinal(failure) && pauseMs > WITHDRAWAL_WAIT_MS / 2) break;
+      await this.send(node, withdrawal, undefined, RELEASE_MS_MAX).catch(() => {});
       await sleep(pauseMs, limit.signal);
     }
     cut.abort();

@@ -16,7 +16,7 @@ pub struct Hooks {
     rare: u8,
     dice: Dice,
     indexes: &'static [(&'static str, &'static [&'static str])],
-    is_version_0_2: bool,
+    levels_behind: u64,
 }
 
 /// The state of a random generator. It is atomic only so that a part needs no write access to its settings.
@@ -41,13 +41,14 @@ impl Hooks {
         Self { indexes, ..self }
     }
 
-    /// Makes a replica ignore the gate, as version 0.2 does. This hook also works in a release build.
-    pub(super) fn with_version_0_2(self, is_version_0_2: bool) -> Self {
-        Self { is_version_0_2, ..self }
+    /// Lowers the feature level of a replica, so that it treats the gate as an older version does. This hook also works
+    /// in a release build.
+    pub(super) fn with_levels_behind(self, levels_behind: u64) -> Self {
+        Self { levels_behind, ..self }
     }
 
-    pub(super) fn is_version_0_2(&self) -> bool {
-        self.is_version_0_2
+    pub(super) fn levels_behind(&self) -> u64 {
+        self.levels_behind
     }
 
     /// The collections that get indexes from this hook.

@@ -209,6 +209,11 @@ pub enum Event {
         /// The reason that it gave.
         refusal: Refusal,
     },
+    /// This node has begun to refuse a peer, for the reason [`CLOSED`](super::members::inquiry::CLOSED).
+    ClosedGate {
+        /// The other node.
+        peer: NodeId,
+    },
     /// A catch-up from a peer is complete.
     CaughtUp {
         /// The other node.

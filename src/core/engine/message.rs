@@ -31,9 +31,9 @@ use crate::clock::{Clock, ClusterId, Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::{BATCH_BYTES_MAX, Batch, Naming, OPS_MAX, OwnSlots, PeerSlots};
 use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode_serde, encode_serde};
 
-/// The newest version of the protocol. Version 2 adds [`Pulse`], [`Message::Doubt`], the messages with the metrics of
-/// hosts, and [`Overview::unwritable`].
-pub const PROTOCOL: u16 = 2;
+/// The newest version of the protocol. It has the messages of version 2, but its nodes need no
+/// [inquiry](super::members::inquiry).
+pub const PROTOCOL: u16 = 3;
 
 /// The maximum size of a message. It is enough for the largest batch and its header. A chunk also fits, even though a
 /// cell is never split across chunks.
@@ -106,7 +106,7 @@ pub enum Message<'a> {
         has_data: bool,
         times: Timestamps,
         standing: Standing,
-        pulse: Option<Pulse>,
+        pulse: Pulse,
     },
     /// These members have not answered the sender's probes.
     Doubt(BTreeSet<NodeId>),
@@ -295,7 +295,7 @@ impl Message<'_> {
                 w.varint(times.sent_ms);
                 w.varint(times.echo_ms);
                 w.u8(standing.to_byte());
-                pulse.iter().for_each(|pulse| pulse.write(&mut w));
+                pulse.write(&mut w);
             }
             Message::Doubt(nodes) => {
                 w.u8(DOUBT);
@@ -460,7 +460,7 @@ impl Message<'_> {
                 let (voters, has_data) = (r.varint()?, r.u8()? != 0);
                 let times = Timestamps { sent_ms: r.varint()?, echo_ms: r.varint()? };
                 let standing = Standing::from_byte(r.u8()?)?;
-                let pulse = if r.is_empty() { None } else { Some(Pulse::read(&mut r)?) };
+                let pulse = Pulse::read(&mut r)?;
                 Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse }
             }
             DOUBT => Message::Doubt(read_nodes(&mut r)?),

@@ -11,6 +11,8 @@ use serde_json::{Value as Json, json};
 use super::disk::persist::{DiskWrite, Tree};
 use super::hooks::Hooks;
 use super::keys::{Ed25519, Keys};
+use super::members::gate::FEATURE_LEVEL;
+use super::members::inquiry;
 use super::members::probes::SILENT;
 use super::message::PROTOCOL;
 use super::{Awaited, Config, Event, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica, Ticket};
@@ -37,8 +39,10 @@ pub struct TestCluster {
     pub damaged: Option<Loaded>,
     /// The number of the last request to a quorum.
     pub next_request: u128,
-    /// When one of these nodes starts, it announces no feature level, and its gate stays closed.
+    /// When one of these nodes starts, it has a lower feature level, and offers the previous protocol.
     pub old_nodes: BTreeSet<usize>,
+    /// The number of levels that they lack.
+    pub old_levels_behind: u64,
     /// Node 0 creates the cluster when it starts.
     creates_cluster: bool,
 }
@@ -62,9 +66,15 @@ impl TestCluster {
         Self { limits, ..Self::empty() }.create(n)
     }
 
-    /// Like [`TestCluster::with_limits`], but the gate is closed until all nodes are [upgraded](TestCluster::upgrade).
-    pub fn of_version_0_2(n: usize, limits: Limits) -> Self {
+    /// Like [`TestCluster::with_limits`], but all nodes have the previous feature level until their
+    /// [upgrade](TestCluster::upgrade).
+    pub fn of_previous_level(n: usize, limits: Limits) -> Self {
         Self { limits, old_nodes: (0..n).collect(), ..Self::empty() }.create(n)
+    }
+
+    /// A cluster of old nodes in which nobody has ever opened the gate.
+    pub fn with_closed_gate(n: usize) -> Self {
+        Self { old_nodes: (0..n).collect(), old_levels_behind: FEATURE_LEVEL, ..Self::empty() }.create(n)
     }
 
     fn create(self, n: usize) -> Self {
@@ -105,6 +115,7 @@ impl TestCluster {
             damaged: None,
             next_request: 0,
             old_nodes: BTreeSet::new(),
+            old_levels_behind: 1,
             creates_cluster: false,
         }
     }
@@ -146,6 +157,7 @@ impl TestCluster {
         self.next += 1;
         let mut incarnation = [0; 16];
         incarnation[..8].copy_from_slice(&self.next.to_le_bytes());
+        let levels_behind = if self.old_nodes.contains(&node) { self.old_levels_behind } else { 0 };
         let config = Config {
             name,
             incarnation: Incarnation(incarnation),
@@ -159,7 +171,7 @@ impl TestCluster {
             region: String::new(),
             software: "test".into(),
             limits: self.limits,
-            hooks: Hooks::default().with_version_0_2(self.old_nodes.contains(&node)),
+            hooks: Hooks::default().with_levels_behind(levels_behind),
             custom_resolvers: crate::conflict::CustomResolvers::default(),
         };
         let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&[node as u8 + 1; 32]));
@@ -198,7 +210,7 @@ impl TestCluster {
         self.next += 1;
         let link = LinkId(self.next);
         self.links.insert(pair, link);
-        let protocol = if self.old_nodes.contains(&a) || self.old_nodes.contains(&b) { 1 } else { PROTOCOL };
+        let protocol = if self.old_nodes.contains(&a) || self.old_nodes.contains(&b) { PROTOCOL - 1 } else { PROTOCOL };
         for (from, to) in [(a, b), (b, a)] {
             let peer = self.id(to);
             self.input(from, Input::LinkUp { peer, link, protocol });
@@ -281,6 +293,11 @@ impl TestCluster {
                         self.sent_bytes += message.len();
                         self.wires.entry((node, to)).or_default().push_back((link, message.to_vec()));
                     }
+                }
+                Output::Disconnect { peer, reason, .. } if reason == inquiry::ENDED => {
+                    let other = (0..self.nodes.len()).find(|n| self.id(*n) == peer).unwrap();
+                    self.unlink(node, other);
+                    self.link(node, other);
                 }
                 Output::Disconnect { peer, .. } if !self.replica(node).membership().wants_link(&peer) => {
                     self.unlink(node, (0..self.nodes.len()).find(|n| self.id(*n) == peer).unwrap());

@@ -266,7 +266,7 @@ impl LocalWrites {
             tips: self.tips.clone(),
             next_seq: state.clock.get(me) + 1,
             awaits_creation: !config.planted(Mutant::CreationNotAwaited),
-            is_gate_open: membership.members().is_gate_open(),
+            is_gate_open: true,
             rule_changes: schemas.rule_changes(),
         }
     }
@@ -286,7 +286,7 @@ impl LocalWrites {
             tips: &self.tips,
             next_seq: cx.state.clock.get(cx.own.slot) + 1,
             awaits_creation: !cx.config.planted(Mutant::CreationNotAwaited),
-            is_gate_open: cx.membership.members().is_gate_open() && !cx.config.planted(Mutant::CounterSetByDifference),
+            is_gate_open: !cx.config.planted(Mutant::CounterSetByDifference),
         };
         let planted = |mutant| cx.config.planted(mutant);
         let mut ops = match planted(Mutant::ShownValueDropped) || planted(Mutant::PutLeavesHalf) {

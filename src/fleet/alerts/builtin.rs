@@ -54,7 +54,7 @@ pub static BUILT_INS: [BuiltIn; 40] = [
         .after(10)
         .advise("Set another name on one of these hosts, and restart its node"),
     // A member that was upgraded while it was off needs a moment to announce its version.
-    state("outdated_member", Warning, Members, "A member runs an older version, and may show other merged values")
+    state("outdated_member", Warning, Members, "A member runs an older version, and may misread what the others write")
         .after(10)
         .advise("Upgrade Folkmoot on that host"),
     state("second_cluster", Critical, Members, "Another cluster looks for a lost member at this address")

@@ -6,6 +6,7 @@ use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::engine::consensus::QuorumError;
 use folkmoot_core::engine::incident::{Incident, NodeIdText, ReplicaIdText};
 use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::members::gate::FEATURE_LEVEL;
 use folkmoot_core::engine::members::peer::Peer;
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Value as Json, json};
@@ -208,13 +209,13 @@ fn lost_voters(replica: &Replica, facts: &HostFacts) -> impl Iterator<Item = Con
 
 /// A member that is down shows no values, and `partition` names it.
 fn outdated_members(replica: &Replica) -> impl Iterator<Item = Condition> {
-    let runs =
-        |node: &NodeId| replica.members().is_gate_open() && replica.membership().liveness(node) != Liveness::Down;
+    let is_open = replica.members().is_gate_open(FEATURE_LEVEL);
+    let runs = move |node: &NodeId| is_open && replica.membership().liveness(node) != Liveness::Down;
     replica.members().outdated().filter(runs).map(|node| {
         let host = name_of(replica, &node);
         let text = format!(
-            "{host} runs version 0.2, but the cluster uses newer features. It may show other merged values, and a \
-             counter that is set there can get a wrong value. Upgrade Folkmoot on {host}"
+            "{host} runs an older version, but the gate is open for a newer one. It cannot become a voter, and may \
+             misread what the others write. Upgrade Folkmoot on {host}"
         );
         let details = json!({ "host": host });
         Condition { subject: host, ..with(Condition::new("outdated_member", text), details) }

@@ -197,17 +197,17 @@ fn a_finding_fires_only_after_a_second_inspection_and_holds_until_the_next() {
 }
 
 #[test]
-fn a_running_member_of_version_0_2_is_named_once_the_gate_is_open() {
+fn a_running_older_member_is_named_once_the_gate_is_open() {
     let named = |world: &TestCluster| {
         let conditions = Sampler::default().sample(world.replica(0), &HostFacts::default(), world.now).conditions;
         Vec::from_iter(conditions.into_iter().filter(|it| it.kind == "outdated_member").map(|it| it.subject))
     };
-    let mut world = TestCluster::of_version_0_2(4, Limits::default());
+    let mut world = TestCluster::of_previous_level(4, Limits::default());
     world.upgrade(0);
     world.upgrade(1);
     world.settle();
     assert_eq!(named(&world), [""; 0]);
-    world.edit(0, &format!("members/{}", world.id(0)), gate::opening());
+    world.edit(0, &format!("members/{}", world.id(0)), gate::opening(gate::FEATURE_LEVEL));
     assert_eq!(BTreeSet::from_iter(named(&world)), ["n2", "n3"].map(String::from).into());
     world.partition(&[3], &[0, 1, 2]);
     world.settle();

@@ -71,7 +71,7 @@ impl<H: Host> Capacities<H> {
     pub async fn read_enforced(&self, worker: &str) -> Result<Capacity, CapacityError> {
         let (read, address) = (self.read(worker), address(worker)?);
         let declared = self.host.look(|replica| declared_capacity(replica, worker));
-        // Version 0.2 allowed more kinds of resources here. Those of VMs come first.
+        // A document from version 0.2 can declare more kinds of resources. Those of VMs come first.
         let (of_vms, others): (Vec<_>, Vec<_>) =
             declared.0.into_iter().partition(|(resource, _)| ["cpus", "memory_mb"].contains(&resource.as_str()));
         let limits: Amounts = of_vms.into_iter().chain(others).take(RESOURCES_MAX).collect();

@@ -160,8 +160,8 @@ impl Record {
         let is_fresh = |other: &str| self.reports.get(other).is_some_and(|(_, age)| *age <= self.spec.stale_after_ms());
         let old = entries(replica, &self.address, REPORTS).into_iter().filter(|(key, _)| key != node && !is_fresh(key));
         let n = self.reports.values().map(|(report, _)| report.n).max().unwrap_or_default().saturating_add(1);
-        let report = Report { n, stands: replica.membership().may_stay_silent(), ..report };
-        let is_new = !report.stands || !self.own_standing(replica).is_some_and(|own| own.is_like(&report));
+        let report = Report { n, stands: true, ..report };
+        let is_new = !self.own_standing(replica).is_some_and(|own| own.is_like(&report));
         let own = is_new.then(|| Edit::SetKey { field: REPORTS.into(), key: node.to_owned(), value: json!(report) });
         old.map(|(key, _)| Edit::UnsetKey { field: REPORTS.into(), key }).chain(own).collect()
     }

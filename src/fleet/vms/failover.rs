@@ -11,7 +11,6 @@
 use std::sync::Mutex;
 
 use folkmoot_core::document::collections::VM_FAILOVER;
-use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::consensus::{Decision, QuorumError};
 use folkmoot_core::engine::hooks::Mutant;
 use serde::Deserialize;
@@ -34,17 +33,10 @@ pub(super) fn field(mode: FailoverMode) -> (String, Option<Json>) {
     (VM_FAILOVER.to_owned(), (mode != FailoverMode::Auto).then(|| json!(mode)))
 }
 
-/// Version 0.2 would ignore the mode. The voters refuse its ballots about such a VM, but only if none of them is old.
-fn allows_manual(replica: &Replica) -> bool {
-    let voters = replica.ballots().voters().map(|voters| voters.nodes()).unwrap_or_default();
-    replica.membership().may_stay_silent() && replica.members().outdated().all(|node| !voters.contains(&node))
-}
-
 impl<H: Host> Vms<H> {
-    /// Fails if a VM cannot get this mode now.
-    pub fn check_failover(&self, mode: FailoverMode) -> Result<(), VmError> {
-        self.host.look(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?;
-        if mode != FailoverMode::Manual || self.host.look(allows_manual) { Ok(()) } else { Err(VmError::OldMembers) }
+    /// Fails if the voters cannot decide a mode now.
+    pub fn check_quorum(&self) -> Result<(), VmError> {
+        Ok(self.host.look(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?)
     }
 
     /// Asks a quorum to change the mode, also while the VM runs. Returns the decided mode, which is
@@ -52,7 +44,7 @@ impl<H: Host> Vms<H> {
     pub async fn set_failover(&self, id: &str, wanted: FailoverMode) -> Result<FailoverMode, VmError> {
         let address = address(id)?;
         self.get(id)?;
-        self.check_failover(wanted)?;
+        self.check_quorum()?;
         for _ in 0..ORDER_ATTEMPTS_MAX {
             let lock = read_lock(&self.host, address.as_str()).await?;
             let (now, vm) = (mode_in(&read_decided(&self.host, &address).await?.fields), self.get(id)?);

@@ -217,9 +217,6 @@ pub enum VmError {
         /// The name of that worker.
         worker: String,
     },
-    /// A member would ignore manual failover.
-    #[error("manual failover needs this version on all members: `folkmoot status` or `alerts` names the old ones")]
-    OldMembers,
     /// No standby waits for the VM on this worker.
     #[error(
         "no standby for this VM answers on `{0}`: check the name with `folkmoot worker ls`, and start one there with \

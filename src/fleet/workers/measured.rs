@@ -1,6 +1,5 @@
 //! The measurements of a host. They travel outside the documents, see
 //! [`host_metrics`](folkmoot_core::engine::members::host_metrics). Only the sizes of the host are in its document.
-//! While version 0.2 can be reached, all measurements are.
 
 use std::time::Duration;
 
@@ -42,9 +41,7 @@ pub fn report(
     let hostname = is_first.then(hostname).flatten().filter(|name| name != address.id());
     let own = [("heartbeat", json!(now.wall_ms)), ("node", json!(replica.id().node.to_string()))];
     let own = own.into_iter().chain(hostname.map(|name| (HOSTNAME, name.into())));
-    let is_silent = replica.membership().may_stay_silent();
-    let values =
-        values.iter().map(|(name, value)| (*name, (!is_silent || SIZES.contains(name)).then(|| value.clone())));
+    let values = values.iter().map(|(name, value)| (*name, SIZES.contains(name).then(|| value.clone())));
     let fields = values.chain(own.map(|(name, value)| (name, Some(value))));
     let changed = fields.filter(|(name, value)| known.as_ref().and_then(|known| known.get(*name)) != value.as_ref());
     let edits = changed.map(|(field, value)| match value {
@@ -59,17 +56,13 @@ pub fn report(
     edits.chain(if is_first { arrive(worker.as_ref()) } else { None }).collect()
 }
 
-/// Adds the newest measurements of the worker's host, if this node has any that are newer than its document.
+/// Adds the newest measurements of the worker's host, if this node has any.
 pub fn add_to(worker: &mut Worker, replica: &Replica, now: Now) {
     let node = worker.node.as_ref().and_then(|node| node.parse().ok());
     // The worker may have the name that this node had before.
     let node = node.filter(|node| replica.members().get(node).is_none_or(|member| member.name == worker.id));
     let Some(measured) = node.and_then(|node| replica.membership().host_metrics(&node, now)) else { return };
     let Ok((at_ms, values)) = serde_json::from_slice::<Measured>(&measured.values) else { return };
-    // A host that has gone back to version 0.2 writes them again.
-    if worker.metrics.get("uptime_s").is_some_and(|written| written.age_ms < measured.age_ms) {
-        return;
-    }
     let (age_ms, ttl_ms) = (measured.age_ms, Presence::WORKER.ttl_ms(replica, &format!("{COLLECTION}/{}", worker.id)));
     worker.heartbeat_ms = Some(at_ms);
     for (name, value) in HOST_METRICS.into_iter().zip(values).filter_map(|(name, value)| Some((name, value?))) {

@@ -90,14 +90,8 @@ fn check_definition(node: &DataNode, address: &Address, write: Plain<'_>, owner:
     }
 }
 
-/// Refuses a policy that older members cannot read. Also limits the number of rules, because a node may have to check
-/// all of them for each conflict.
+/// Limits the number of rules, because a node may have to check all of them for each conflict.
 fn check_policy(node: &DataNode, name: &str, policy: &Policy) -> Result<(), DefinitionError> {
-    if policy.rules.iter().any(|rule| rule.has_timeout()) && !node.inner.replica.read().members().is_gate_open() {
-        let cause = "escalates to `fallback`, so members of version 0.2 would ignore it. Upgrade all members first: \
-                     `folkmoot status` shows for whom the gate waits";
-        return Err(Unusable(cause.to_owned()));
-    }
     let (rules, beside) = (policy.rules.len(), node.conflicts().rules_beside(name));
     if rules + beside <= ENFORCED_MAX {
         return Ok(());

@@ -36,7 +36,7 @@ impl Vms {
     pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, VmError> {
         let (fields, is_manual) = (vms::fields_of(spec)?, spec.failover == FailoverMode::Manual);
         if is_manual {
-            self.0.check_failover(spec.failover)?;
+            self.0.check_quorum()?;
         }
         let receipt = self.0.host.create(address(id)?, fields).await?.ok_or_else(|| VmError::Exists(id.to_owned()))?;
         // After a failure, `vm run` names the old stop, and `vm start` ends it.
@@ -210,8 +210,7 @@ impl Vms {
             if !workers.get(to).is_ok_and(|worker| worker.alive) {
                 return Err(VmError::NoStandby(to.to_owned()));
             }
-            // A node of version 0.2 does not answer for its standbys.
-            if workers.withheld(to).is_none() && self.0.host.look(|replica| replica.membership().may_stay_silent()) {
+            if workers.withheld(to).is_none() {
                 self.0.call_standby(id, to).await?;
             }
         }

@@ -2,6 +2,7 @@
 
 use folkmoot_contract::{CatchUpView, ClusterView, IncompatiblePeer, JoiningView, MemberView, PeerView};
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::members::inquiry;
 use folkmoot_core::engine::members::member::Member;
 
 use crate::cluster::gate;
@@ -48,10 +49,12 @@ impl Cluster {
             }
         });
         let incompatible = self.monitor.node.inner.effects.net.iter().flat_map(net::Handle::incompatible_peers);
-        let incompatible = incompatible.map(|(id, mismatch)| IncompatiblePeer {
+        let incompatible = incompatible.map(|(id, mismatch)| (id, mismatch.to_string()));
+        let closed = replica.peers().with_closed_gate().map(|id| (id, inquiry::CLOSED.to_owned()));
+        let incompatible = incompatible.chain(closed).map(|(id, reason)| IncompatiblePeer {
             node: id.to_string(),
             name: name_of(&replica, &id),
-            reason: mismatch.to_string(),
+            reason,
         });
         ClusterView {
             node: self.monitor.node.id().to_string(),

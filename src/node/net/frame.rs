@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_protocol_1_stay() {
+    fn the_bytes_of_a_frame_stay() {
         assert_eq!(encode(&[b"ab".to_vec(), b"c".to_vec()]), b"\x0b\0\0\0\0\x02\0\0\0ab\x01\0\0\0c");
     }
 

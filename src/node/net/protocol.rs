@@ -21,7 +21,7 @@ pub struct Protocols {
 
 impl Protocols {
     /// The versions that this program speaks.
-    pub const SUPPORTED: Self = Self { oldest: 1, newest: PROTOCOL };
+    pub const SUPPORTED: Self = Self { oldest: 2, newest: PROTOCOL };
 
     /// Returns the highest version in both ranges.
     pub(super) fn negotiate(self, theirs: Self) -> Result<u16, ProtocolMismatch> {

@@ -134,10 +134,7 @@ impl Loop {
             }
             let idle = Duration::from_millis(self.plan_ms.saturating_sub(shared.now_ms()));
             tokio::select! {
-                event = self.swarm.select_next_some() => match event {
-                    SwarmEvent::Behaviour(BehaviourEvent::Ping(_)) => continue,
-                    event => self.on_event(event),
-                },
+                event = self.swarm.select_next_some() => self.on_event(event),
                 Some(ended) = self.ended.recv() => self.pairing().on_ended(ended),
                 Some((peer, open)) = self.traversal.opens.recv() => self.open_stream(&peer, open),
                 () = shared.wake.notified() => {}

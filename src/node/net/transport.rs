@@ -13,7 +13,7 @@ use libp2p::identity::Keypair;
 use libp2p::kad::store::MemoryStore;
 use libp2p::swarm::behaviour::toggle::Toggle;
 use libp2p::swarm::{self, NetworkBehaviour, Swarm};
-use libp2p::{PeerId, StreamProtocol, connection_limits, identify, kad, mdns, noise, ping, tcp, yamux};
+use libp2p::{PeerId, StreamProtocol, connection_limits, identify, kad, mdns, noise, tcp, yamux};
 
 use super::address::is_loopback;
 use super::config::{CONNECTIONS_PER_PEER_MAX, Error, PENDING_MAX};
@@ -33,12 +33,10 @@ use super::{claim, key, private};
 const CONNECT_MAX: Duration = Duration::from_millis(1_500);
 /// The time limit for setting up an authenticated, multiplexed connection.
 pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// The maximum number of streams on one connection. The link, `ping`, `identify` and Kademlia queries all use streams.
+/// The maximum number of streams on one connection. The link, `identify` and Kademlia queries all use streams.
 /// Streams that are being closed also count. Each stream may buffer 256 KiB of unread data. Half of the streams may be
 /// new streams whose greeting is not complete. Each circuit is a stream too, also while it is being asked for.
 const STREAMS_MAX: usize = 128 + CIRCUITS_PER_MEMBER_MAX;
-/// This node does not need its own pings. It has the protocol because version 0.2 finds dead connections with it.
-const PING_EVERY: Duration = Duration::from_secs(600);
 /// A peer reports its new addresses at once. So the regular question only repairs a lost report.
 const IDENTIFY_EVERY: Duration = Duration::from_secs(1_800);
 /// mDNS opens two sockets for each IPv4 address of the host, and each address answers the queries of all others. A host
@@ -53,7 +51,6 @@ pub(super) struct Behaviour {
     pub limits: connection_limits::Behaviour,
     pub pairing: Pairing,
     pub requests: Requests,
-    ping: ping::Behaviour,
     identify: identify::Behaviour,
     pub mdns: Toggle<mdns::tokio::Behaviour>,
     pub kad: Toggle<kad::Behaviour<MemoryStore>>,
@@ -163,7 +160,6 @@ fn behaviour(run: Run, keypair: &Keypair) -> Behaviour {
     Behaviour {
         limits: connection_limits::Behaviour::new(limits(PENDING_MAX as usize)),
         requests: Requests::default(),
-        ping: ping::Behaviour::new(ping::Config::new().with_interval(PING_EVERY)),
         identify: identify::Behaviour::new(identify),
         mdns: mdns_behaviour(&run.shared, peer).into(),
         kad: config.kademlia.then(|| kademlia(peer)).into(),

@@ -12,6 +12,7 @@ use folkmoot_core::conflict::policy::To;
 use folkmoot_core::engine::conflicts::RuleCheck;
 use folkmoot_core::engine::io::Signed;
 use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::members::inquiry;
 use folkmoot_core::engine::message::Message;
 use folkmoot_core::engine::{Event, Input, Output, Replica};
 use tokio::sync::watch;
@@ -268,6 +269,7 @@ impl Runtime {
                 tracing::warn!(peer = %peer.short(), ?refusal, "refused by a peer");
                 self.refused.send_replace(Some(refusal));
             }
+            Event::ClosedGate { peer } => tracing::warn!(peer = %peer.short(), "refused a peer: {}", inquiry::CLOSED),
             Event::CaughtUp { peer, cells, bytes, complete, took_ms } => {
                 tracing::info!(peer = %peer.short(), cells, bytes, complete, took_ms, "caught up");
             }

@@ -29,8 +29,8 @@ use super::watermark::{self, Watermark};
 
 /// The version of the store format. Raise it for each new kind of row, and for each change of the bytes of a value.
 const VERSION: u32 = 7;
-/// The format of version 0.2. A store keeps it until the gate opens, so that its host can go back.
-const VERSION_BEFORE_GATE: u32 = 6;
+/// The format of version 0.2. It has the same layout, but fewer kinds of entries.
+const VERSION_MIN: u32 = 6;
 const MAGIC: &str = "folkmoot-store";
 const FORMAT: &str = "FORMAT";
 /// A longer `FORMAT` file counts as damaged.
@@ -65,6 +65,10 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
     })?;
     store.keep(watermark)?;
     store.watch_records_file(dir.join(if kind == StoreKind::Redb { redb::FILE } else { sled::FILE })).map_err(io)?;
+    // The older version would misread the entries that follow, so it must refuse the store from now on.
+    if let Some(found) = found.filter(|found| found.version < VERSION) {
+        write_format(&dir, kind, found.key).map_err(io)?;
+    }
     Ok(store)
 }
 
@@ -74,12 +78,6 @@ fn write_format(dir: &Path, kind: StoreKind, key: Option<String>) -> io::Result<
         None => format!("{MAGIC} {VERSION} {kind}\n"),
     };
     durable::write_file(&dir.join(FORMAT), line.as_bytes(), 0o600)
-}
-
-/// Gives the store the format of this version, so that older programs refuse it. The caller holds the directory's lock.
-pub(crate) fn raise_format(data_dir: &Path) -> Result<(), OpenError> {
-    let Some(found) = format_of(data_dir)?.filter(|found| found.version < VERSION) else { return Ok(()) };
-    write_format(&store_dir(data_dir), found.kind, found.key).map_err(|cause| OpenError::Io { cause })
 }
 
 /// True if the data directory has a store that says that it is encrypted.
@@ -171,7 +169,7 @@ pub enum OpenError {
         found: u32,
     },
     /// An older version wrote the store.
-    #[error("{dir} has the format {found}, but this version of folkmoot needs at least {VERSION_BEFORE_GATE}; \
+    #[error("{dir} has the format {found}, but this version of folkmoot needs at least {VERSION_MIN}; \
              nothing was changed. Start the older version, and save the data with `folkmoot export`. Then start this \
              version with an empty --data-dir, and run `folkmoot import`", dir = dir.display())]
     OlderFormat {
@@ -275,8 +273,8 @@ pub fn read_format(dir: &Path) -> Result<Option<StoreFormat>, OpenError> {
     match version {
         // Check the version first, because a newer format may have a kind that is unknown here.
         found if found > VERSION => Err(OpenError::NewerFormat { dir: dir.to_owned(), found }),
-        found @ 1..VERSION_BEFORE_GATE => Err(OpenError::OlderFormat { dir: dir.to_owned(), found }),
-        VERSION_BEFORE_GATE..=VERSION if words.next().is_none() => kind
+        found @ 1..VERSION_MIN => Err(OpenError::OlderFormat { dir: dir.to_owned(), found }),
+        VERSION_MIN..=VERSION if words.next().is_none() => kind
             .parse()
             .map(|kind| Some(StoreFormat { version, kind, key }))
             .map_err(|_| damaged("names an unknown backend")),

@@ -37,23 +37,18 @@ async fn recorded_encrypted_files_of_redb_have_the_right_values() {
 
 /// A node does not vote from a copy of its directory, so it cannot open the gate by itself.
 #[tokio::test]
-async fn an_admin_opens_the_gate_of_version_0_2_and_a_restored_cluster_starts_open() {
+async fn a_directory_of_version_0_2_gets_the_first_level_at_once_and_the_second_from_an_admin() {
     let cluster = Cluster::empty().await;
     let dir = cluster.dir();
-    unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/0.2"), "sled", dir);
     let gate = async |node: &Node| node.http.get("/v1/cluster").await.ok()["gate"].clone();
-    let mut node = launch(dir, "ash", "sled").start().await;
+    let mut node = of_version_0_2(dir).start().await;
     assert_eq!(gate(&node).await, json!({ "open": false, "waits_for": [] }));
+    // Version 0.2 would ignore this policy. It refuses the new format, and version 0.3 reads it.
     let escalate = json!({ "to": "fallback", "after_ms": 1 });
     let policy = json!({ "rules": [{ "name": "r", "resolver": "vote", "fallback": ["max"], "escalate": escalate }] });
-    let refused = node.http.ask("PUT", "/v1/policies/timeout", &[], policy.clone()).await;
-    assert!(refused.status == 422 && refused.json().to_string().contains("version 0.2"), "{refused:?}");
-    // Version 0.2 opens the store only while it has its old format.
-    let format = async || fs::read_to_string(dir.join("ash/store/FORMAT")).unwrap();
-    assert_eq!(format().await, "folkmoot-store 6 sled\n");
-    node.http.post("/v1/cluster/open-gate", json!({})).await.ok();
-    eventually("the new format", format, |format| format == "folkmoot-store 7 sled\n").await;
     node.http.ask("PUT", "/v1/policies/timeout", &[], policy).await.ok();
+    assert_eq!(fs::read_to_string(dir.join("ash/store/FORMAT")).unwrap(), "folkmoot-store 7 sled\n");
+    node.http.post("/v1/cluster/open-gate", json!({})).await.ok();
     node.stop().await;
     let mut node = launch(dir, "ash", "sled").start().await;
     assert_eq!(gate(&node).await["open"], true);
@@ -86,6 +81,12 @@ fn recorded_votes_name_the_holders_of_locks() {
             assert_eq!((lock.token, held.holder.as_str(), held.lease_ms), (1, holder, 86_400_000));
         }
     }
+}
+
+/// A node with the recorded directory of version 0.2. Nobody has opened the gate of its cluster.
+pub fn of_version_0_2(dir: &Path) -> Launch {
+    unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/0.2"), "sled", dir);
+    launch(dir, "ash", "sled")
 }
 
 fn unpack(folder: &Path, store: &str, to: &Path) {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::files;
 use crate::harness::{Cluster, Http, LIMIT, Launch, Node, Reaped, eventually, program_at, program_path, until};
 
 const HOSTS: usize = 5;
@@ -93,15 +94,15 @@ async fn work_goes_on(cluster: &Cluster) {
     until("further tasks", PROGRESS_LIMIT, has_run).await;
 }
 
-async fn upgrade(cluster: &mut Cluster, host: usize) {
+async fn restart_with(cluster: &mut Cluster, host: usize, program: PathBuf) {
     cluster[host].stop().await;
-    cluster[host].launch.program = program_path();
+    cluster[host].launch.program = program;
     cluster.restart(host).await;
     cluster[host].http.shows("/v1/voters", |voters| voters["quorum"] == true).await;
 }
 
-/// Version 0.2 merged these writes to other values. The expected ones are those of docs/data/merges.md.
-async fn merges_follow_the_new_rules(cluster: &Cluster) -> [(&'static str, Value); 3] {
+/// The expected values are those of docs/data/merges.md.
+async fn merges_follow_their_laws(cluster: &Cluster) -> [(&'static str, Value); 3] {
     let (left, right) = (&cluster[0].http, &cluster[HOSTS - 1].http);
     let set = async |http: &Http, name, field, value: i64| {
         http.ops(name, json!([{ "field": field, "set": value }])).await.ok();
@@ -133,14 +134,61 @@ fn peers(cluster: &Cluster, hosts: std::ops::Range<usize>) -> Vec<&str> {
     hosts.map(|host| cluster[host].id()).collect()
 }
 
+fn previous(launch: Launch) -> Launch {
+    Launch { program: PathBuf::from(std::env::var_os("FOLKMOOT_PREVIOUS").expect("set FOLKMOOT_PREVIOUS")), ..launch }
+}
+
+async fn joining(member: &Node, dir: &Path, name: &str) -> Launch {
+    Launch::new(dir, name, "sled").joining(member.cli(&["invite"]).await.ok().trim())
+}
+
+/// Waits until each node has a write of the other.
+async fn exchange_writes(one: &Node, other: &Node) {
+    for (from, to) in [(one, other), (other, one)] {
+        let name = format!("greetings/{}", from.launch.name);
+        from.http.put(&name, json!({ "n": 1 })).await.ok();
+        eventually(&name, async || to.http.get(&format!("/v1/docs/{name}")).await.status, |it| *it == 200).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs the previous version: run `just upgrade`"]
+async fn the_previous_version_is_refused_until_its_gate_is_open() {
+    let cluster = Cluster::empty().await;
+    let old = previous(files::of_version_0_2(cluster.dir())).start().await;
+    let new = joining(&old, cluster.dir(), "oak").await.start().await;
+    let advice = "`folkmoot members open-gate --yes`";
+    let has_advice = |view: &Value| view["incompatible"][0]["reason"].as_str().is_some_and(|it| it.contains(advice));
+    new.http.shows("/v1/cluster", has_advice).await;
+    let view = old.http.cluster().await;
+    assert_eq!((&view["gate"]["open"], view["members"].as_array().unwrap().len()), (&json!(false), 1), "{view}");
+
+    old.cli(&["members", "open-gate", "--yes"]).await.ok();
+    new.http.shows("/v1/cluster", |view| view["gate"].is_object() && view["incompatible"] == json!([])).await;
+    exchange_writes(&old, &new).await;
+    assert_eq!(new.stderr().matches(advice).count(), 1);
+}
+
+#[tokio::test]
+#[ignore = "needs the previous version: run `just upgrade`"]
+async fn the_previous_version_joins_a_new_cluster_and_one_that_has_skipped_it() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.launch(previous(cluster.next("sled"))).await;
+    let skipped = files::of_version_0_2(cluster.dir()).start().await;
+    let joined = previous(joining(&skipped, cluster.dir(), "oak").await).start().await;
+    for (new, old) in [(&cluster[0], &cluster[1]), (&skipped, &joined)] {
+        old.http.shows("/v1/cluster", |view| view["gate"]["open"] == true).await;
+        exchange_writes(old, new).await;
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs the previous version: run `just upgrade`"]
 async fn a_working_cluster_is_upgraded_host_by_host() {
-    let previous = PathBuf::from(std::env::var_os("FOLKMOOT_PREVIOUS").expect("set FOLKMOOT_PREVIOUS"));
     let mut cluster = Cluster::busy().await;
     for host in 0..=OFF {
         let launch = cluster.next("sled").with("--host-report=on");
-        cluster.launch(Launch { program: previous.clone(), ..launch }).await;
+        cluster.launch(previous(launch)).await;
         if host + 1 == HOSTS {
             cluster.voters(HOSTS).await;
         }
@@ -173,18 +221,25 @@ async fn a_working_cluster_is_upgraded_host_by_host() {
     };
     let upgrades = async {
         work_goes_on(&cluster).await;
+        // A host can go back while the gate is closed.
+        restart_with(&mut cluster, 0, program_path()).await;
+        work_goes_on(&cluster).await;
+        let older = cluster[1].launch.program.clone();
+        restart_with(&mut cluster, 0, older).await;
         for host in 0..HOSTS {
-            upgrade(&mut cluster, host).await;
+            restart_with(&mut cluster, host, program_path()).await;
             work_goes_on(&cluster).await;
         }
         // By itself, the gate would wait an hour for the host that is off.
+        let closed = json!({ "open": false, "waits_for": [cluster[OFF].launch.name] });
+        cluster[0].http.shows("/v1/cluster", |view| view["gate"] == closed).await;
         cluster[0].cli(&["members", "open-gate", "--yes"]).await.ok();
         cluster[0].http.delete("notes/deleted").await.ok();
         work_goes_on(&cluster).await;
         is_done.set(true);
     };
     tokio::join!(writes, upgrades);
-    let merged = merges_follow_the_new_rules(&cluster).await;
+    let merged = merges_follow_their_laws(&cluster).await;
 
     let (mut promised, offline) = (promised.into_inner(), offline.into_inner());
     assert_eq!((offline.documents.len(), offline.tasks.len()), (ROUNDS, ROUNDS));
@@ -200,7 +255,7 @@ async fn a_working_cluster_is_upgraded_host_by_host() {
     }
     cluster.agree().await;
     promised.check(&cluster[OFF]).await;
-    upgrade(&mut cluster, OFF).await;
+    restart_with(&mut cluster, OFF, program_path()).await;
     cluster.agree().await;
     for node in &cluster.nodes {
         promised.check(node).await;

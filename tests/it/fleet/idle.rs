@@ -49,7 +49,6 @@ async fn hosts_workers_agents_and_services_stay_alive_without_a_write() {
         if is_available && listed == 9 { Ok(()) } else { Err(format!("{listed} workers")) }
     };
     until("all are listed", LIMIT, &all_are_listed).await;
-    // Until the gate opens, hosts write their measurements.
     there.shows("/v1/docs/workers/node-5", |worker| worker["fields"]["present_at"].is_object()).await;
     // A new start finds the records of the earlier one.
     cluster[5].kill();

@@ -77,8 +77,6 @@ impl Loaded {
             token_max: consensus.token_max(),
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),
-            // Only a running node knows this.
-            is_gate_open: true,
         };
         let (registers, replicas, parent, position) = Default::default();
         Ok(Snapshot { header, meta: state.meta_rows(), documents, registers, replicas, parent, position })
@@ -113,7 +111,6 @@ impl Snapshot {
             token_max,
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),
-            is_gate_open: cx.membership.members().is_gate_open(),
         };
         let (parent, replicas) = (parent.cloned().unwrap_or_default(), cx.state.replica_mark());
         let (meta, registers) = (cx.state.meta_rows_since(&parent.replicas), registers.unwrap_or_default());

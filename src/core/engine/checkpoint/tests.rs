@@ -184,15 +184,9 @@ fn a_verification_notices_a_change_that_no_file_has() {
 }
 
 #[test]
-fn a_checkpoint_has_the_format_of_version_0_2_only_until_the_gate_opens() {
-    let mut net = TestCluster::of_version_0_2(2, Default::default());
-    for (node, start) in [(0, b"fkcp\x03"), (1, b"fkcp\x04")] {
-        net.upgrade(node);
-        net.settle();
-        let (file, mut folded) = (take(&mut net, None, None).to_bytes(), Vec::new());
-        let files = std::slice::from_ref(&file);
-        let header = Chain::of(files).unwrap().verify().unwrap();
-        Chain::of(files).unwrap().fold(&header, |piece| folded.extend(piece)).unwrap();
-        assert!(file.starts_with(start) && folded.starts_with(start));
-    }
+fn the_previous_version_reads_a_checkpoint_while_the_gate_is_closed() {
+    let mut net = TestCluster::of_previous_level(2, Default::default());
+    net.upgrade(0);
+    net.settle();
+    assert!(take(&mut net, None, None).to_bytes().starts_with(b"fkcp\x04"));
 }

@@ -8,7 +8,6 @@ use super::state::Action;
 use super::sweep::Sweep;
 use super::{Answer, BallotMessage, Consensus, Context, Due, Guard, Question};
 use crate::clock::NodeId;
-use crate::document::collections::VM_FAILOVER;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Now;
 
@@ -46,12 +45,8 @@ impl Consensus {
         if has_left {
             return;
         }
-        // A node of version 0.2 does not know the gate, so it could propose itself as a voter.
+        // An older node does not know that the gate bars it, so it could propose itself as a voter.
         if register == VOTERS && peer != self.id.node && cx.members.is_barred(&peer) {
-            return;
-        }
-        // It does not know manual failover either, so it would take the VM from a host that still runs it.
-        if peer != self.id.node && cx.members.is_barred(&peer) && self.has_manual_failover(&register) {
             return;
         }
         if version < voters.version {
@@ -85,11 +80,6 @@ impl Consensus {
             true => self.answer_later(peer, message),
             false => self.say(peer, message, cx),
         }
-    }
-
-    fn has_manual_failover(&self, register: &str) -> bool {
-        let vm = register.strip_prefix(GUARD).filter(|name| name.starts_with("vms/"));
-        vm.and_then(|name| self.acceptor.guard(name)).is_some_and(|guard| guard.fields.get(VM_FAILOVER).is_some())
     }
 
     /// Sends the answers whose rows are on the disk now.

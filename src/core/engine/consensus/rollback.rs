@@ -8,7 +8,7 @@
 //! cluster without a quorum forever.
 //!
 //! An idle voter writes no ops, but it still makes promises. So it also counts its commits with votes, and reports this
-//! number. Once the gate is open, the peers keep whichever has risen last.
+//! number. The peers keep whichever has risen last.
 
 use serde::{Deserialize, Serialize};
 
@@ -111,8 +111,7 @@ impl Consensus {
     /// The last report of a peer. This node sends it back to the peer. Prefers the last report that the peer made as a
     /// voter: a rollback can undo the peer's resignation, and the peer then returns with its old store id.
     pub(in crate::engine) fn evidence_of(&self, peer: &NodeId, record: &Peer) -> Option<DurabilityEvidence> {
-        let is_old = record.link.as_ref().is_some_and(|link| link.is_old());
-        self.evidence.get(peer).copied().or(record.evidence).filter(|evidence| !is_old || evidence.seq & VOTES == 0)
+        self.evidence.get(peer).copied().or(record.evidence)
     }
 }
 

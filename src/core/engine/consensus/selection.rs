@@ -1,7 +1,7 @@
 //! Chooses the members that vote. `transfer` carries out each change.
 //!
 //! - A member that abstains does not vote, unless it is the last voter.
-//! - After the opening of the gate, no member of an older version becomes a voter.
+//! - No member becomes a voter if the gate is open for a level that it lacks.
 //! - Members that all can dial come first. A member behind NAT votes only while fewer than three others do.
 //! - Among equals, a member from the region with the fewest voters comes first.
 //!

@@ -45,7 +45,7 @@ pub(super) struct Storage {
 }
 
 /// Counts the commits in which this voter changed a register. The number never falls. Its row is the evidence about
-/// this node itself, which version 0.2 can read too.
+/// this node itself.
 #[derive(Debug, Default)]
 pub(super) struct VoteCount {
     pub at_start: u64,

@@ -375,17 +375,6 @@ fn an_idle_voter_with_a_rolled_back_disk_resigns_too() {
 }
 
 #[test]
-fn before_the_gate_opens_no_row_has_a_report_that_version_0_2_takes_for_lost_ops() {
-    let mut world = TestCluster::of_version_0_2(3, Default::default());
-    [0, 1].into_iter().for_each(|node| world.upgrade(node));
-    world.settle();
-    world.granted(0, acquire(1));
-    world.run(3_000);
-    assert!(!world.replica(0).members().is_gate_open());
-    assert!(world.replica(0).ballots().evidence[&world.id(1)].seq <= world.replica(1).own_seq());
-}
-
-#[test]
 fn renewals_share_a_commit_and_wait_at_most_200_ms() {
     let mut world = settled(3);
     let names = Vec::from_iter((1..=20).map(|n| format!("l{n}")));

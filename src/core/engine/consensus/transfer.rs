@@ -133,15 +133,13 @@ impl Consensus {
 
     /// True if this node is the live voter with the lowest id. In a large cluster, only voters have links to all
     /// candidates. If all voters have left, the live member with the lowest id leads. Several leaders do no harm: the
-    /// voters decide between their proposals. Members that the gate bars do not count. Neither does a voter of version
-    /// 0.2: it leaves the lead to the member with the lowest id.
+    /// voters decide between their proposals. Members that the gate bars do not count.
     fn leads_changes(&self, voters: &Voters, cx: &Context<'_>) -> bool {
         let own = self.id.node;
         let peer = |node: &NodeId| cx.peers.get(node).filter(|_| !cx.members.is_barred(node));
         let liveness = |node: &NodeId| peer(node).map_or(Liveness::Down, |peer| peer.liveness);
-        let is_active =
-            |node: &NodeId| liveness(node) == Liveness::Alive && cx.members.outdated().all(|old| old != *node);
-        let can_lead = |node: &NodeId| cx.members.is_present(node) && (*node == own || is_active(node));
+        let can_lead =
+            |node: &NodeId| cx.members.is_present(node) && (*node == own || liveness(node) == Liveness::Alive);
         voters.nodes().into_iter().find(can_lead).map_or_else(|| cx.members.leads(&own, liveness), |first| first == own)
     }
 

@@ -44,12 +44,6 @@ impl MembershipView<'_> {
         Some(now.mono_ms().saturating_sub(end_ms))
     }
 
-    /// True unless a reachable member expects a write at regular intervals, as version 0.2 does.
-    pub fn may_stay_silent(&self) -> bool {
-        let members = &self.membership.members;
-        members.is_gate_open() && members.outdated().all(|node| !self.is_reached(&node))
-    }
-
     /// True if this node or a voter reaches the member, even if the link from this node is broken.
     /// The member's writes then arrive through other nodes.
     pub fn is_reached(&self, node: &NodeId) -> bool {

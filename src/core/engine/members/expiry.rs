@@ -124,7 +124,7 @@ impl MembershipView<'_> {
 
     fn judges_absences(&self) -> bool {
         let has_quorum = || self.has_quorum() || self.config.planted(Mutant::ExpiredByMinority);
-        self.consensus.votes_here() && self.members().is_gate_open() && self.is_member() && has_quorum()
+        self.consensus.votes_here() && self.is_member() && has_quorum()
     }
 }
 

@@ -1,12 +1,15 @@
 //! The gate keeps a cluster from writing what its older members cannot read. It governs writes, never reads.
 //!
-//! Each member announces its feature level in its member document. Version 0.2 announces none. A voter with a quorum
-//! opens the gate when every member has the level or is away. An admin can open it earlier, and a new cluster starts
-//! open. The gate never closes.
+//! Each member announces its feature level in its member document: version 0.3 has level 1, and version 0.2 announced
+//! none. The gate is open up to some level, and that level only rises. A voter with a quorum opens it for this version
+//! when every member has the level or is away. An admin can open it earlier, and a new cluster starts open.
 //!
-//! A node records the opening in its own member document, and the gate is open if any member document has this record.
-//! These documents are never deleted, clients cannot write them, and exports leave them out. Version 0.2 replicates
-//! the record like any other field.
+//! A node records the level in its own member document, and the highest record counts. These documents are never
+//! deleted, clients cannot write them, and exports leave them out. An older member takes a higher record for its own
+//! level.
+//!
+//! This version writes at [`ASSUMED_LEVEL`] even without a record. [`inquiry`](super::inquiry) keeps these writes out
+//! of a cluster that is not ready for them.
 
 use std::collections::BTreeSet;
 
@@ -17,47 +20,53 @@ use crate::document::Edit;
 use crate::engine::{Config, Now};
 
 /// The feature level of this version.
-pub const FEATURE_LEVEL: u64 = 1;
+pub const FEATURE_LEVEL: u64 = 2;
+/// The level that this version always uses, because it cannot write in any older way.
+pub const ASSUMED_LEVEL: u64 = 1;
 /// The field of a member document with the member's feature level.
 pub const LEVEL: &str = "feature_level";
-/// The field of a member document with the level for which the gate is open.
+/// The field of a member document with the level up to which the gate is open.
 pub const OPENED: &str = "gate";
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::engine) struct Gate {
-    is_open: bool,
-    /// The members whose documents record the opening, also those that have left.
-    recorded_by: BTreeSet<NodeId>,
+    /// The highest level for which this process knows that somebody has opened the gate, or 0.
+    pub(super) opened: u64,
+    /// The levels that member documents record, also those of members that have left.
+    records: BTreeSet<(u64, NodeId)>,
     /// The present members below the feature level.
     outdated: BTreeSet<NodeId>,
 }
 
-/// The edit of a member document that opens the gate.
-pub fn opening() -> Edit {
-    Edit::Set { field: OPENED.into(), value: FEATURE_LEVEL.into() }
+/// The edit of a member document that opens the gate up to this level.
+pub fn opening(level: u64) -> Edit {
+    Edit::Set { field: OPENED.into(), value: level.into() }
 }
 
-impl Member {
-    fn has_level(&self) -> bool {
-        self.feature_level >= FEATURE_LEVEL
-    }
+/// The feature level of this node. Only a test can make it lower than [`FEATURE_LEVEL`].
+pub(super) fn own_level(config: &Config) -> u64 {
+    FEATURE_LEVEL - config.hooks.levels_behind()
 }
 
 impl Gate {
-    /// Call this after the member's document has changed. Returns true if the document records the opening.
-    pub(super) fn note(&mut self, node: NodeId, member: Option<&Member>) -> bool {
-        self.recorded_by.remove(&node);
+    /// Call this after the member's document has changed.
+    pub(super) fn note(&mut self, node: NodeId, member: Option<&Member>) {
+        (0..=FEATURE_LEVEL).for_each(|level| _ = self.records.remove(&(level, node)));
         self.outdated.remove(&node);
-        let Some(member) = member else { return false };
-        self.outdated.extend((!member.left && !member.has_level()).then_some(node));
-        member.gate >= FEATURE_LEVEL && self.recorded_by.insert(node)
+        let Some(member) = member else { return };
+        self.outdated.extend((!member.left && member.feature_level < FEATURE_LEVEL).then_some(node));
+        self.records.insert((member.gate.min(FEATURE_LEVEL), node));
+    }
+
+    pub(super) fn recorded(&self) -> u64 {
+        self.records.last().map_or(0, |(level, _)| *level)
     }
 }
 
 impl Members {
-    /// True if this node may write what version 0.2 does not understand. Once true, it stays true.
-    pub fn is_gate_open(&self) -> bool {
-        self.gate.is_open
+    /// True if this node may write what only members of this feature level understand. Once true, it stays true.
+    pub fn is_gate_open(&self, level: u64) -> bool {
+        level <= self.gate.opened.max(ASSUMED_LEVEL)
     }
 
     /// The present members that run an older version, in the order of their ids.
@@ -65,40 +74,42 @@ impl Members {
         self.gate.outdated.iter().copied()
     }
 
-    /// True if the gate is open, and the node has not announced the feature level. Such a node must not become a voter,
+    /// True if the gate was opened for a level that the node has not announced. Such a node must not become a voter,
     /// and must not choose the voters.
     pub(in crate::engine) fn is_barred(&self, node: &NodeId) -> bool {
-        self.gate.is_open && !self.get(node).is_some_and(Member::has_level)
+        self.get(node).map_or(0, |member| member.feature_level) < self.gate.opened
     }
 }
 
 impl Membership {
-    /// Opens the gate for this process. The record follows as soon as this node has a member document.
-    pub fn open_gate(&mut self, config: &Config) {
-        self.members.gate.is_open = !config.hooks.is_version_0_2();
+    /// Opens the gate up to this level, for this process. The record follows once this node has a member document.
+    pub fn open_gate(&mut self, level: u64, config: &Config) {
+        let gate = &mut self.members.gate;
+        gate.opened = gate.opened.max(level.min(own_level(config)));
     }
 }
 
 impl<'a> MembershipView<'a> {
-    /// The other members that keep the gate closed.
+    /// The other members that keep the gate closed for this version.
     pub fn gate_waits_for(self) -> impl Iterator<Item = NodeId> {
         let blocks = move |node: &NodeId| {
-            !self.membership.members.is_gate_open() && *node != self.own.id.node && !self.is_away(node)
+            !self.members().is_gate_open(FEATURE_LEVEL) && *node != self.own.id.node && !self.is_away(node)
         };
-        self.membership.members.outdated().filter(blocks)
+        self.members().outdated().filter(blocks)
     }
 
     /// True if this node is a voter that knows all members, and waits for none of them.
     pub(in crate::engine) fn may_open_gate(&self, now: Now) -> bool {
-        let decides = || self.consensus.votes_here() && self.has_quorum() && !self.config.hooks.is_version_0_2();
-        decides() && self.gate_waits_for().next().is_none() && self.has_caught_up() && self.is_up_to_date(now)
+        let decides = self.consensus.votes_here() && self.has_quorum();
+        decides && self.gate_waits_for().next().is_none() && self.has_caught_up() && self.is_up_to_date(now)
     }
 
-    /// True if this node must record the opening now. A record can also disappear: a member that goes back to version
-    /// 0.2 removes its own.
-    pub(in crate::engine) fn is_gate_record_due(&self, now: Now) -> bool {
-        let is_missing = self.membership.members.gate.recorded_by.is_empty() && self.is_member();
-        is_missing && (self.membership.members.is_gate_open() || self.may_open_gate(now))
+    /// The level that this node must record now. A record can also disappear: a member that goes back to an older
+    /// version lowers its own.
+    pub(in crate::engine) fn gate_record_due(&self, now: Now) -> Option<u64> {
+        let (gate, own) = (&self.members().gate, own_level(self.config));
+        let level = if gate.opened < own && self.may_open_gate(now) { own } else { gate.opened };
+        (gate.recorded() < level && self.is_member()).then_some(level)
     }
 }
 
@@ -111,11 +122,11 @@ mod tests {
     const AWAY_MS: u64 = 30_000;
 
     fn old(n: usize) -> TestCluster {
-        TestCluster::of_version_0_2(n, Limits { away_ms: AWAY_MS, ..Limits::default() })
+        TestCluster::of_previous_level(n, Limits { away_ms: AWAY_MS, ..Limits::default() })
     }
 
     fn open(world: &TestCluster) -> Vec<bool> {
-        world.nodes.iter().map(|node| node.replica.members().is_gate_open()).collect()
+        world.nodes.iter().map(|node| node.replica.members().is_gate_open(FEATURE_LEVEL)).collect()
     }
 
     fn voters(world: &TestCluster, node: usize) -> BTreeSet<NodeId> {
@@ -123,7 +134,7 @@ mod tests {
     }
 
     fn open_early(world: &mut TestCluster, node: usize) {
-        world.edit(node, &format!("members/{}", world.id(node)), opening());
+        world.edit(node, &format!("members/{}", world.id(node)), opening(FEATURE_LEVEL));
     }
 
     #[test]
@@ -161,6 +172,25 @@ mod tests {
     }
 
     #[test]
+    fn an_upgrade_closes_nothing_that_was_open() {
+        let mut world = old(2);
+        world.upgrade(0);
+        world.settle();
+        assert!(world.replica(0).members().is_gate_open(1) && !world.replica(0).members().is_gate_open(2));
+        assert_eq!(world.get(1, &format!("members/{}", world.id(0)))[OPENED], 1);
+    }
+
+    #[test]
+    fn old_nodes_become_voters_while_the_gate_is_closed() {
+        let mut world = old(2);
+        world.upgrade(0);
+        world.old_nodes.insert(2);
+        world.join_as("old");
+        world.run(20_000);
+        assert_eq!(voters(&world, 0).len(), 3);
+    }
+
+    #[test]
     fn a_single_node_is_open_as_soon_as_it_is_upgraded() {
         let mut world = old(1);
         assert_eq!(open(&world), [false]);
@@ -193,7 +223,7 @@ mod tests {
         world.settle();
         world.partition(&[0], &[1, 2]);
         world.run(3 * AWAY_MS);
-        assert!(!world.replica(0).members().is_gate_open());
+        assert!(!world.replica(0).members().is_gate_open(FEATURE_LEVEL));
     }
 
     #[test]
@@ -207,9 +237,9 @@ mod tests {
         world.restart(0, None);
         world.announce(0);
         world.settle();
-        assert!(world.get(1, &format!("members/{}", world.id(0)))[OPENED].is_null());
+        assert_eq!(world.get(1, &format!("members/{}", world.id(0)))[OPENED], 1);
         world.restart(1, None);
-        assert!(world.replica(1).members().is_gate_open());
+        assert!(world.replica(1).members().is_gate_open(FEATURE_LEVEL));
     }
 
     #[test]
@@ -224,7 +254,7 @@ mod tests {
         assert_eq!(voters(&world, 0).len(), 3);
     }
 
-    /// The voter with the lowest id leads the changes of the voters, and version 0.2 would choose any member.
+    /// The voter with the lowest id leads the changes of the voters, and an old one would choose any member.
     #[test]
     fn an_old_voter_neither_adds_old_voters_nor_blocks_new_ones() {
         let mut world = old(3);

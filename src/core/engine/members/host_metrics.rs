@@ -96,7 +96,7 @@ impl Membership {
     /// Sends the metrics of this host, unless the peer has them.
     pub(super) fn send_host_metrics(&self, peer: NodeId, cx: &mut Context<'_>) {
         let Some((own, link)) = self.hosts.known.get(&cx.own.id.node).zip(cx.peers.link_mut(&peer)) else { return };
-        if !link.is_old() && link.host_metrics_ms.replace(own.at_ms) != Some(own.at_ms) {
+        if link.host_metrics_ms.replace(own.at_ms) != Some(own.at_ms) {
             cx.send(peer, &Message::HostMetrics { answers: false, hosts: vec![own.at(cx.now)] });
         }
     }
@@ -107,7 +107,7 @@ impl Membership {
         }
         let can_answer = |node: &NodeId| {
             let peer = cx.peers.get(node).filter(|peer| peer.liveness != Liveness::Down);
-            peer.and_then(|peer| peer.established()).is_some_and(|link| !link.is_old())
+            peer.is_some_and(|peer| peer.established().is_some())
         };
         let mut asked = cx.consensus.voters().map(Voters::nodes).unwrap_or_default();
         asked.retain(can_answer);

@@ -214,7 +214,7 @@ impl Membership {
         let (digests, report) = (cx.state.digests(), link.next_report(cx.durable));
         let times = Timestamps { sent_ms: cx.now.mono_ms(), echo_ms: link.echo_ms };
         let (has_data, standing, cannot_write) = (self.has_data(), self.standing, self.cannot_write);
-        let pulse = (!link.is_old()).then(|| Pulse { beat, cannot_write, votes: cx.consensus.durable_votes() });
+        let pulse = Pulse { beat, cannot_write, votes: cx.consensus.durable_votes() };
         link.probing.on_sent(beat, cx.now);
         cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse });
         if beat == Beat::Steady || self.prober.home == Some(peer) {

@@ -9,7 +9,7 @@ use super::departed::Departures;
 use super::detector::Liveness;
 use super::eviction::departure;
 use super::expiry::Expiry;
-use super::gate::{self, FEATURE_LEVEL, Gate};
+use super::gate::{self, Gate};
 use super::{Membership, MembershipView};
 use crate::clock::{Dot, HybridTime, NodeId, ReplicaId};
 use crate::document::view::DocumentView;
@@ -32,7 +32,7 @@ const DEPARTURE: &str = "departure";
 /// The way in which a member has left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Departure {
-    /// It was evicted, or its cluster was restored. Version 0.2 records no other way.
+    /// It was evicted, or its cluster was restored. Version 0.2 recorded no other way.
     #[default]
     Lost,
     /// It has left by itself.
@@ -83,7 +83,7 @@ pub struct Member {
     pub acceptor: Option<StoreId>,
     /// The feature level of its program. 0 for version 0.2.
     pub feature_level: u64,
-    /// The feature level for which it has recorded the opening of the [`gate`], or 0.
+    /// The feature level up to which it has recorded the [`gate`] as open, or 0.
     pub gate: u64,
 }
 
@@ -271,12 +271,9 @@ impl<'a> MembershipView<'a> {
         let Expiry { after_ms, is_ephemeral } = self.config.expiry;
         fields.extend((after_ms != Expiry::LASTING.after_ms).then(|| (EXPIRE_AFTER_MS.into(), json!(after_ms))));
         fields.extend(is_ephemeral.then(|| (EPHEMERAL.into(), json!(true))));
-        if !self.config.hooks.is_version_0_2() {
-            fields.insert(gate::LEVEL.into(), json!(FEATURE_LEVEL));
-        }
-        if self.membership.members.is_gate_open() {
-            fields.insert(gate::OPENED.into(), json!(FEATURE_LEVEL));
-        }
+        fields.insert(gate::LEVEL.into(), json!(gate::own_level(self.config)));
+        let opened = self.members().gate.opened;
+        fields.extend((opened > 0).then(|| (gate::OPENED.into(), json!(opened))));
         if let Some(anchor) = anchor {
             fields.insert(FIELD.into(), json!(anchor.to_hex()));
         }
@@ -317,9 +314,8 @@ impl Membership {
             self.hosts.forget(&node);
             self.shifts.forget(&node);
         }
-        if self.members.gate.note(node, member.as_ref()) {
-            self.open_gate(config);
-        }
+        self.members.gate.note(node, member.as_ref());
+        self.open_gate(self.members.gate.recorded(), config);
         self.members.departures.note(node, document.filter(|_| member.as_ref().is_some_and(|member| member.left)));
         let has_expired = member.as_ref().is_some_and(Member::has_expired);
         self.own_expiries += u64::from(node == *own && has_expired && !self.members.has_expired(own));

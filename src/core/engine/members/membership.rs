@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::at_work::Shifts;
 use super::expiry::Absences;
 use super::freshness::Freshness;
+use super::gate::FEATURE_LEVEL;
 use super::has_data::DataFlag;
 use super::host_metrics::Hosts;
 use super::member::Members;
@@ -150,7 +151,7 @@ impl Membership {
     /// Makes this node the first member of a new cluster.
     pub fn found(&mut self, cluster: ClusterId, config: &Config, out: &mut Outbox) {
         (self.cluster, self.data.is_set) = (Some(cluster), true);
-        self.open_gate(config);
+        self.open_gate(FEATURE_LEVEL, config);
         out.commit.touch();
     }
 

@@ -5,6 +5,7 @@
 //! | `membership` | the state of this folder, and [`MembershipView`], which answers questions about it |
 //! | [`member`] | the documents that describe members |
 //! | [`gate`] | whether the cluster may use the features of this version |
+//! | [`inquiry`] | whether the gate of a peer of version 0.3 is open |
 //! | [`peer`], [`link`] | the state of one peer; hello, heartbeats and reports on its link |
 //! | `topology` | the members that this node keeps links to |
 //! | `has_data` | whether this node has the data of its cluster |
@@ -34,6 +35,7 @@ pub mod gate;
 pub(in crate::engine) mod has_data;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod host_metrics;
+pub mod inquiry;
 pub(crate) mod link;
 pub mod member;
 pub(in crate::engine) mod membership;

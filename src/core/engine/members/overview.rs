@@ -186,14 +186,13 @@ impl Membership {
         let is_new = self.overviews.own != self.overviews.sent;
         let lacks = |(node, peer): (&NodeId, &mut Peer)| {
             let link = peer.link.as_mut().filter(|link| link.established)?;
-            (!std::mem::replace(&mut link.has_overview, true) || is_new).then_some((*node, link.is_old()))
+            (!std::mem::replace(&mut link.has_overview, true) || is_new).then_some(*node)
         };
         let receivers: Vec<_> = cx.peers.iter_mut().filter_map(lacks).collect();
         if !receivers.is_empty() {
             self.overviews.sent = self.overviews.own.clone();
-            let for_old = Overview { unwritable: BTreeSet::new(), ..self.overviews.own.clone() };
-            let messages = [self.overviews.own.clone(), for_old].map(Message::Overview);
-            receivers.into_iter().for_each(|(peer, is_old)| cx.send(peer, &messages[usize::from(is_old)]));
+            let message = Message::Overview(self.overviews.own.clone());
+            receivers.into_iter().for_each(|peer| cx.send(peer, &message));
         }
     }
 

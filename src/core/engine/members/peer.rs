@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::detector::{Detector, Liveness};
+use super::inquiry::Inquiry;
 use super::member::Members;
 use super::overview::Overview;
 use super::probes::{PROBE_MS, Probing};
@@ -142,6 +143,8 @@ pub struct Peer {
     pub standing: Standing,
     /// True if the peer refuses writes, according to its last heartbeat.
     pub cannot_write: bool,
+    /// True if an [`inquiry`](super::inquiry) has found its gate closed, and no link was established since.
+    pub(super) has_closed_gate: bool,
     /// The last own op and the number of commits with votes that the peer has reported since its hello.
     pub(in crate::engine) reported_own: (u64, u64),
     /// The peer's last report of its own ops.
@@ -170,6 +173,7 @@ impl Peer {
             voters: 0,
             standing: Standing::default(),
             cannot_write: false,
+            has_closed_gate: false,
             reported_own: (0, 0),
             evidence: None,
             evidence_of_us: None,
@@ -187,6 +191,7 @@ impl Peer {
             (link.established, link.reported) = (true, base.clone());
             link.probing.on_established(now.mono_ms().saturating_sub(link.since_ms));
         }
+        self.has_closed_gate = false;
         self.durable.join(base);
         self.restart_detector(now);
     }
@@ -259,6 +264,8 @@ pub struct Link {
     pub id: LinkId,
     /// The version of the protocol that both ends speak.
     pub protocol: u16,
+    /// Set if this node does not establish the link, because the gate of the peer may be closed.
+    pub(in crate::engine) inquiry: Option<Inquiry>,
     pub(in crate::engine) probing: Probing,
     /// The time at which this host measured the metrics that the peer got last, in ms.
     pub(super) host_metrics_ms: Option<u64>,
@@ -314,6 +321,7 @@ impl Link {
         Self {
             id,
             protocol: PROTOCOL,
+            inquiry: None,
             probing: Probing::default(),
             host_metrics_ms: None,
             clock_reported_ms: None,
@@ -341,11 +349,6 @@ impl Link {
             is_held_back: false,
             backlog_until_ms: 0,
         }
-    }
-
-    /// True if the peer knows only the messages of version 0.2.
-    pub fn is_old(&self) -> bool {
-        self.protocol < 2
     }
 
     /// Records a sent batch that ends at `last`.

@@ -1,9 +1,9 @@
 //! Decides which links get a heartbeat, and detects failures on the links that get hardly any.
 //!
 //! A *steady* link has a heartbeat in each round, in both directions, and the [`detector`](super::detector) judges it.
-//! The links between voters are steady. So are all links of a small cluster, and those to version 0.2. All other links
-//! are *quiet*: a heartbeat is a probe or its answer, as in SWIM (Das et al., 2002). So the cost of an idle member does
-//! not grow with the cluster.
+//! The links between voters are steady. So are all links of a small cluster. All other links are *quiet*: a heartbeat
+//! is a probe or its answer, as in SWIM (Das et al., 2002). So the cost of an idle member does not grow with the
+//! cluster.
 //!
 //! - Each [`PROBE_MS`], a node probes its next link, in an order of its own.
 //! - Only a probe without an answer makes a quiet link down. Any message of the peer counts as an answer.
@@ -64,7 +64,7 @@ pub enum Beat {
     Answer,
 }
 
-/// The part of a heartbeat that protocol 2 adds.
+/// The kind of a heartbeat, and the facts about the disk of its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pulse {
     pub beat: Beat,
@@ -197,9 +197,8 @@ impl Membership {
 
     /// The kind of this node's next heartbeat to a peer. `quiet` is the kind for a quiet link.
     pub fn beat_for(&self, peer: &NodeId, quiet: Beat, cx: &Context<'_>) -> Beat {
-        let is_old = cx.peers.established(peer).is_some_and(|link| link.is_old());
         let votes = || cx.consensus.voters().is_some_and(|voters| voters.at(peer).next().is_some());
-        if is_old || self.is_all_steady(cx) || cx.consensus.votes_here() && votes() { Beat::Steady } else { quiet }
+        if self.is_all_steady(cx) || cx.consensus.votes_here() && votes() { Beat::Steady } else { quiet }
     }
 
     /// A node without the data learns from heartbeats who has it.
@@ -217,12 +216,10 @@ impl Membership {
         let is_sweep = self.take_sweep(now_ms);
         let all_voters = cx.consensus.voters().map(Voters::nodes).unwrap_or_default();
         let (is_all_steady, is_voter) = (self.is_all_steady(cx), cx.consensus.votes_here());
-        let is_steady =
-            |id: &NodeId, link: &Link| is_all_steady || link.is_old() || is_voter && all_voters.contains(id);
+        let is_steady = |id: &NodeId| is_all_steady || is_voter && all_voters.contains(id);
         let live = |id: &NodeId| cx.peers.get(id).filter(|peer| peer.liveness == Liveness::Alive)?.established();
         let homes = all_voters.iter().filter(|_| !is_voter).filter_map(|id| Some((live(id)?, *id)));
-        self.prober.home =
-            homes.filter(|(link, _)| !link.is_old()).min_by_key(|(link, _)| link.probing.turn).map(|it| it.1);
+        self.prober.home = homes.min_by_key(|(link, _)| link.probing.turn).map(|it| it.1);
         let next = self.take_turn(is_steady, cx);
         let mut due = Vec::new();
         for (id, peer) in cx.peers.iter_mut() {
@@ -230,7 +227,7 @@ impl Membership {
             // While the ops of its last report are missing, a new report would not help.
             let is_waking = link.syncing.is_none() && self.freshness.woke_ms.is_some_and(|ms| peer.synced_ms < ms);
             // The last heartbeat of a steady link tells the peer that no more will come.
-            let is_regular = is_steady(id, link) || link.probing.was_steady;
+            let is_regular = is_steady(id) || link.probing.was_steady;
             let probing = &mut link.probing;
             probing.usual_ms = usual_ms;
             probing.waited_rounds = probing.waited_rounds.map(|rounds| rounds.saturating_add(1));
@@ -258,20 +255,20 @@ impl Membership {
     }
 
     /// The link whose regular probe is due.
-    fn take_turn(&mut self, is_steady: impl Fn(&NodeId, &Link) -> bool, cx: &Context<'_>) -> Option<NodeId> {
+    fn take_turn(&mut self, is_steady: impl Fn(&NodeId) -> bool, cx: &Context<'_>) -> Option<NodeId> {
         let Prober { due_ms, turn, .. } = &mut self.prober;
         if cx.now.mono_ms() < *due_ms {
             return None;
         }
         *due_ms = (*due_ms + PROBE_MS).max(cx.now.mono_ms() + PROBE_MS - HEARTBEAT_MS);
         let live = cx.peers.iter().filter(|(_, peer)| peer.liveness == Liveness::Alive);
-        let quiet = live.filter_map(|(id, peer)| Some((*id, peer.established().filter(|link| !is_steady(id, link))?)));
+        let quiet = live.filter_map(|(id, peer)| Some((*id, peer.established().filter(|_| !is_steady(id))?)));
         let (id, link) = quiet.min_by_key(|(_, link)| link.probing.turn.wrapping_sub(*turn))?;
         *turn = link.probing.turn.wrapping_add(1);
         Some(id)
     }
 
-    /// Handles what protocol 2 adds to a heartbeat. Returns true if the peer needs an answer.
+    /// Handles the pulse of a heartbeat. Returns true if the peer needs an answer.
     pub fn on_pulse(&mut self, peer: NodeId, pulse: Pulse, echo_ms: u64, cx: &mut Context<'_>) -> bool {
         let is_steady_here = self.beat_for(&peer, Beat::Answer, cx) == Beat::Steady;
         let Some(record) = cx.peers.get_mut(&peer) else { return false };
@@ -336,10 +333,10 @@ impl Membership {
             let is_over = cx.now.mono_ms() >= peer.silent_since_ms().max(self.prober.stalled_ms) + CLOSE_MS;
             let Some(link) = &mut peer.link else { continue };
             // A peer without a cluster, or with another one, has no reason to speak after its hello.
-            let is_awaited = link.established || !link.greeted || link.wire.is_searching();
+            let is_awaited = link.established || !link.greeted || link.wire.is_searching() || link.inquiry.is_some();
             if peer.liveness == Liveness::Down && is_over && is_awaited {
                 cx.out.push(Output::Disconnect { peer: *id, link: link.id, reason: SILENT.into() });
-            } else if let Some(doubt) = doubt.as_ref().filter(|_| peer.liveness != Liveness::Down && !link.is_old()) {
+            } else if let Some(doubt) = doubt.as_ref().filter(|_| peer.liveness != Liveness::Down) {
                 link.send(*id, doubt, &cx.state.replica_table, cx.out);
             }
         }

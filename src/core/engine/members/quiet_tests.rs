@@ -167,17 +167,3 @@ fn who_waits_for_copies_or_for_a_final_time_does_not_wait_for_the_probes() {
     assert_eq!(world.replica(asker).membership().replicated_clock(&clock), 10);
     assert_eq!(world.replica(asker).unheard(at).count(), 0);
 }
-
-#[test]
-fn a_member_of_version_0_2_gets_every_heartbeat_and_ends_the_silence() {
-    let mut world = TestCluster::new(7);
-    assert!(world.replica(0).membership().may_stay_silent());
-    world.old_nodes.insert(7);
-    let old = world.join_as("old");
-    world.settle();
-    assert!(world.replica(old).peers().iter().all(|(_, peer)| !peer.is_quiet() && peer.liveness == Liveness::Alive));
-    assert!(!world.replica(0).membership().may_stay_silent());
-    world.partition(&[old], &[0, 1, 2, 3, 4, 5, 6]);
-    world.settle();
-    assert!(world.replica(0).membership().may_stay_silent());
-}

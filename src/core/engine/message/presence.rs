@@ -1,4 +1,4 @@
-//! The bytes of the parts that protocol 2 adds.
+//! The bytes of a pulse, and of the metrics of a host.
 
 use super::{Beat, HostMetrics, Pulse, read_size};
 use crate::clock::NodeId;

@@ -189,8 +189,9 @@ impl Replica {
             Message::Announce(ids) => on_announce(&ids, slots, &mut self.state)?,
             Message::Base(round) => self.search_base(peer, Some(round), now),
             Message::Part { .. } => {}
-            // The peer may have sent this message before it got our refusal. Ignore the message.
-            _ if self.peers.established(&peer).is_none() => self.out.tally.refused += 1,
+            _ if self.peers.established(&peer).is_none() => {
+                self.membership.on_early_message(peer, &message, &mut lend!(members, self, now))?;
+            }
             Message::Batch { batch, prompt } => {
                 self.parked.on_batch(peer, &batch, prompt, slots, &mut self.sync, &mut lend!(ops, self, now))?;
                 if self.config.planted(Mutant::DetectedBeyondClock) {
@@ -200,7 +201,7 @@ impl Replica {
             Message::Report(report) => self.on_report(peer, &report, now),
             Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse } => {
                 let cx = &mut lend!(members, self, now);
-                let must_answer = pulse.is_some_and(|pulse| self.membership.on_pulse(peer, pulse, times.echo_ms, cx));
+                let must_answer = self.membership.on_pulse(peer, pulse, times.echo_ms, cx);
                 self.membership.on_standing(peer, standing, &mut lend!(members, self, now));
                 let is_first = self.peers.get_mut(&peer).is_some_and(|it| it.on_heartbeat(voters, has_data, now));
                 self.on_report(peer, &report, now);
@@ -212,11 +213,9 @@ impl Replica {
                 if self.membership().link_liveness(&peer) != Liveness::Alive {
                     self.update_liveness(now);
                 }
-                // Until the gate opens, this node may go back to version 0.2, which would read the votes as ops.
-                let votes = pulse.filter(|_| self.members().is_gate_open()).map(|pulse| pulse.votes);
                 if let Some(record) = self.peers.get_mut(&peer) {
-                    record.on_timestamps(times, pulse.map_or(Beat::Steady, |it| it.beat), &self.state.clock, now);
-                    votes.into_iter().for_each(|votes| self.consensus.note_votes(peer, record, votes));
+                    record.on_timestamps(times, pulse.beat, &self.state.clock, now);
+                    self.consensus.note_votes(peer, record, pulse.votes);
                 }
                 self.drive(now, |consensus, _| consensus.handle_version(peer, voters));
                 if must_answer {
@@ -278,14 +277,20 @@ impl Replica {
     }
 
     /// Starts the search for the base of a new link, or continues it with a round of the peer. The link is established
-    /// once it has a base.
+    /// once it has a base, unless it needs an inquiry.
     pub(super) fn search_base(&mut self, peer: NodeId, theirs: Option<Round>, now: Now) {
-        let Some(link) = self.peers.link_mut(&peer).filter(|link| !link.established) else { return };
+        let link = self.peers.link_mut(&peer).filter(|link| !link.established && link.inquiry.is_none());
+        let Some(link) = link else { return };
         let Step { rounds, base } = link.wire.search_base(theirs, &lend!(base, self));
         for round in rounds {
             link.send(peer, &Message::Base(round), &self.state.replica_table, &mut self.out);
         }
-        let (Some(base), Some(record)) = (base, self.peers.get_mut(&peer)) else { return };
+        let Some(base) = base else { return };
+        link.inquiry = self.membership.inquiry_for(link.protocol, &self.config);
+        if link.inquiry.is_some() {
+            return;
+        }
+        let Some(record) = self.peers.get_mut(&peer) else { return };
         record.establish(&base, now);
         if !base.is_empty() {
             // The base counts as a report. These rows also have other effects than the peer's durable clock.

@@ -45,6 +45,7 @@ use super::inheritance::Inheritance;
 use super::keys::Keys;
 use super::limits::HEARTBEAT_MS;
 use super::members::fence::Fences;
+use super::members::gate::FEATURE_LEVEL;
 use super::members::peer::Peers;
 use super::members::{Membership, member};
 use super::outbox::{Outbox, Tally};
@@ -166,7 +167,7 @@ impl Replica {
         }
         // The only member of a cluster need not wait for its first tick.
         if self.membership().may_open_gate(now) {
-            self.membership.open_gate(&self.config);
+            self.membership.open_gate(FEATURE_LEVEL, &self.config);
         }
         self.consensus.watch_all_accepted(now);
         self.membership.grow_tree(&mut lend!(members, self, now));

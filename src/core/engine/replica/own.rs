@@ -23,8 +23,8 @@ pub enum OwnWrite {
     /// Records the outcome of the vote on the conflict with this id.
     Vote(String),
     Store,
-    /// Records that the gate is open.
-    Gate,
+    /// Records that the gate is open up to this level.
+    Gate(u64),
     /// Records for how long these members have been absent, or lets them expire.
     Absences(Vec<(NodeId, Absence)>),
     /// Reduces the documents of these departed members.
@@ -52,8 +52,8 @@ impl Replica {
         if self.membership.chosen_cluster().is_none() {
             self.membership.found(cluster, &self.config, &mut self.out);
             self.consensus.found();
-            if self.membership().is_gate_record_due(now) {
-                self.write_own(&OwnWrite::Gate, now);
+            if let Some(level) = self.membership().gate_record_due(now) {
+                self.write_own(&OwnWrite::Gate(level), now);
             }
             self.settle(now);
         }
@@ -70,7 +70,7 @@ impl Replica {
         due.extend(self.audit.is_anchor_due(&self.membership, now).then_some(OwnWrite::Anchor));
         due.extend(self.votes.decided().map(OwnWrite::Vote));
         due.extend(published_store.filter(|store| *store != self.consensus.store()).map(|_| OwnWrite::Store));
-        due.extend(membership.is_gate_record_due(now).then_some(OwnWrite::Gate));
+        due.extend(membership.gate_record_due(now).map(OwnWrite::Gate));
         due.extend(self.cuts.observation_due(&lend!(cuts, self, now)).map(OwnWrite::Observation));
         due.extend(Some(membership.absences_due(now)).filter(|due| !due.is_empty()).map(OwnWrite::Absences));
         due.extend(membership.departures_due(now).map(OwnWrite::Departed));
@@ -106,7 +106,7 @@ impl Replica {
                 let set = Edit::Set { field: "acceptor".into(), value: self.consensus.store().to_string().into() };
                 write(self, edit_self(set));
             }
-            OwnWrite::Gate => _ = write(self, edit_self(gate::opening())),
+            OwnWrite::Gate(level) => _ = write(self, edit_self(gate::opening(*level))),
             OwnWrite::Absences(due) => {
                 let (writes, any_stays) = expiry::plan(due, self.membership(), self.documents(), &self.vms);
                 if !write(self, writes) || any_stays {
@@ -127,7 +127,7 @@ impl Replica {
         let note = |id: &String| format!("{}/{id}", escalation::COLLECTION);
         match own {
             OwnWrite::Escalations(conflicts) => conflicts.iter().map(note).collect(),
-            OwnWrite::Anchor | OwnWrite::Store | OwnWrite::Gate => vec![member::name(self.own.id.node)],
+            OwnWrite::Anchor | OwnWrite::Store | OwnWrite::Gate(_) => vec![member::name(self.own.id.node)],
             OwnWrite::Absences(due) => due.iter().map(|(node, _)| member::name(*node)).collect(),
             OwnWrite::Departed(nodes) => nodes.iter().copied().map(member::name).collect(),
             OwnWrite::Vote(id) => {

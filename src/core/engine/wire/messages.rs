@@ -91,9 +91,19 @@ impl Link {
         table: &ReplicaTable,
         out: &mut Outbox,
     ) {
-        if !self.established && !matches!(message, Message::Hello(_) | Message::Refuse(_) | Message::Base(_)) {
-            return;
+        if self.established || matches!(message, Message::Hello(_) | Message::Refuse(_) | Message::Base(_)) {
+            self.send_early(peer, message, table, out);
         }
+    }
+
+    /// Like [`Link::send`], but also before the link is established.
+    pub(in crate::engine) fn send_early(
+        &mut self,
+        peer: NodeId,
+        message: &Message<'_>,
+        table: &ReplicaTable,
+        out: &mut Outbox,
+    ) {
         let mut named = message.slots();
         let bytes = message.encode_with(&mut self.wire.sent, &mut named);
         if bytes.len() <= PART_BYTES || !matches!(message, Message::SyncStart { .. }) {

@@ -123,8 +123,7 @@ impl Restore<'_> {
             return Ok(None);
         }
         let is_ahead = diff.is_some() && self.is_ahead(name, &both[1], &omitted)?;
-        let may_double =
-            self.unreached.are_many && diff.as_ref().is_some_and(|diff| adds_up(diff, both, &schema, &self.node));
+        let may_double = self.unreached.are_many && diff.as_ref().is_some_and(|diff| adds_up(diff, both, &schema));
         let doubt = is_ahead.then_some(AHEAD).or(may_double.then_some(TWICE));
         let refusal = self.reservation(&address, target.as_ref()).or(refusal.map(str::to_owned));
         let refusal = refusal.or(doubt.filter(|_| !self.force).map(str::to_owned));
@@ -326,12 +325,9 @@ fn take(steps: &mut impl Iterator<Item = Result<Step, PastError>>, limit: usize)
 }
 
 /// True if a changed field has a type in which two equal changes add up when they merge.
-fn adds_up(diff: &DocumentDiff, both: &[Document; 2], schema: &Schema, node: &DataNode) -> bool {
-    // Version 0.2 sets a counter by adding the difference.
-    let counters_add_up = !node.inner.replica.read().members().is_gate_open();
+fn adds_up(diff: &DocumentDiff, both: &[Document; 2], schema: &Schema) -> bool {
     let registers = both.iter().flat_map(Document::cells).filter_map(|cell| Register::of(&cell));
-    let mut adding = registers
-        .filter(|(_, kind)| kind.is_counter() && counters_add_up || matches!(kind, FieldKind::Text | FieldKind::Json));
+    let mut adding = registers.filter(|(_, kind)| matches!(kind, FieldKind::Text | FieldKind::Json));
     diff.change != DiffKind::Deleted
         && adding.any(|(of, _)| diff.fields.iter().any(|it| it.field == schema.current_name(&of.field)))
 }

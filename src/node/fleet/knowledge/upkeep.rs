@@ -164,7 +164,7 @@ fn plan_dispute(knowledge: &Knowledge, state: &State, name: &str, dispute: &Disp
     let has_effect = dispute.successor.is_some() && dispute.text.is_none();
     if dispute.is_decided {
         None
-    } else if is_mistaken(knowledge, state, dispute) {
+    } else if is_mistaken(state, dispute) {
         deletion
     } else if has_effect || are_current(state, dispute) {
         renew_pair(knowledge, state, name, dispute).map(|write| vec![write])
@@ -174,14 +174,13 @@ fn plan_dispute(knowledge: &Knowledge, state: &State, name: &str, dispute: &Disp
     }
 }
 
-/// True for an untouched contradiction that only version 0.2 sees. While such a member exists, it would write it again.
-fn is_mistaken(knowledge: &Knowledge, state: &State, dispute: &Dispute) -> bool {
+/// True for an untouched contradiction that this version does not see. Version 0.2 recorded many of them.
+fn is_mistaken(state: &State, dispute: &Dispute) -> bool {
     let [one, other] = dispute.pair.each_ref().map(Statement::name);
     dispute.class == Class::Contradiction.name()
         && dispute.successor.is_none()
         && !dispute.is_reopened
         && [one, other].iter().all(|name| state.index.get(name).is_some())
-        && knowledge.node.inner.replica.read().members().outdated().next().is_none()
         && state.index.compare(one, other).is_none_or(|finding| finding.class != Class::Contradiction)
 }
 

@@ -1,0 +1,263 @@
+//! Finds out whether the [gate] of a peer of version 0.3 is open, before this node links with it.
+//!
+//! This version always writes at [`ASSUMED_LEVEL`]. A cluster whose gate is still closed may have members of version
+//! 0.2, which would misread these writes. So a node that knows no record of the gate looks for one at the peer first.
+//!
+//! No message of version 0.3 tells the state of the gate. So this node asks for a catch-up, skips to the member
+//! documents, and keeps nothing. Meanwhile it leaves its own end of the link unestablished, and sends no ops, votes or
+//! heartbeats. If the peer has no record, this node asks again now and then. Once it knows of a record, it closes the
+//! link, and the next one is an ordinary link.
+
+use super::gate::{self, ASSUMED_LEVEL, FEATURE_LEVEL};
+use super::membership::Context;
+use super::peer::Peers;
+use super::{Membership, member};
+use crate::clock::{Clock, NodeId};
+use crate::document::CellKey;
+use crate::document::batch::OwnSlots;
+use crate::document::codec::DecodeError;
+use crate::engine::message::{AskedClock, Compared, Goal, Message};
+use crate::engine::sync::chunk::{CellName, read_cells};
+use crate::engine::{Config, Event, Output};
+
+/// Why this node refuses a peer, and what helps.
+pub const CLOSED: &str = "it runs version 0.3, and its gate is still closed: upgrade all members of version 0.2, or \
+                          run `folkmoot members open-gate --yes` on that host";
+/// The reason for closing the link after an inquiry.
+pub const ENDED: &str = "the gate is open, so the nodes link again";
+/// The first protocol whose nodes need no inquiry, because they assume the same level.
+const ASSUMING_PROTOCOL: u16 = 3;
+/// The time between two questions, in ms.
+const PAUSE_MS: u64 = 2_000;
+
+/// The inquiry on one link.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct Inquiry {
+    /// The running catch-up, and the clock of its snapshot.
+    session: Option<(u64, Clock)>,
+    /// No op of this clock is a record. So each further question costs the peer only its new writes.
+    searched: Clock,
+    due_ms: u64,
+}
+
+/// What the answers of a peer have shown.
+enum Finding {
+    Record,
+    NoRecord,
+}
+
+impl Inquiry {
+    /// Returns the answer to a message of the peer, and the finding if there is one now.
+    fn handle(
+        &mut self,
+        message: &Message<'_>,
+        now_ms: u64,
+    ) -> Result<(Option<Message<'static>>, Option<Finding>), DecodeError> {
+        let running = self.session.as_ref().map(|(session, _)| *session);
+        let (session, index, left_bytes, cells) = match *message {
+            Message::Heartbeat { has_data: true, .. } if running.is_none() && now_ms >= self.due_ms => {
+                return Ok((Some(self.ask(now_ms)), None));
+            }
+            // The peer would close a silent link.
+            Message::Heartbeat { .. } => return Ok((Some(Message::Report(Vec::new())), None)),
+            Message::SyncStart { session, ref clock, .. } if running == Some(session) => {
+                if let Some((_, snapshot)) = &mut self.session {
+                    clock.iter().for_each(|row| snapshot.set(row.slot, row.seq));
+                }
+                return Ok((None, None));
+            }
+            // This node wants none of the cells before the member documents, and all others.
+            Message::SyncSymbols { session, of, .. } if running == Some(session) => {
+                let whole = of == Compared::States;
+                return Ok((Some(Message::SyncFound { session, of, whole, wanted: Vec::new() }), None));
+            }
+            Message::SyncGone { session } if running == Some(session) => {
+                self.session = None;
+                return Ok((None, None));
+            }
+            Message::SyncChunk { session, index, left_bytes, body } => (session, index, left_bytes, body),
+            // A record is too small to travel in pieces.
+            Message::SyncPiece { session, index, left_bytes, .. } => (session, index, left_bytes, &[][..]),
+            _ => return Ok((None, None)),
+        };
+        if running != Some(session) {
+            return Ok((None, None));
+        }
+        let Some(finding) = search(cells)?.or((left_bytes == 0).then_some(Finding::NoRecord)) else {
+            return Ok((Some(Message::SyncAck { session, next: index.saturating_add(1) }), None));
+        };
+        self.searched = self.session.take().map(|(_, snapshot)| snapshot).unwrap_or_default();
+        Ok((Some(Message::SyncCancel { session }), Some(finding)))
+    }
+
+    fn ask(&mut self, now_ms: u64) -> Message<'static> {
+        (self.session, self.due_ms) = (Some((now_ms, self.searched.clone())), now_ms + PAUSE_MS);
+        let goal = Goal::CatchUp { kept_until: Some(CellName { document: members_prefix(), key: Vec::new() }) };
+        Message::SyncRequest {
+            session: now_ms,
+            goal,
+            clock: AskedClock { clock: self.searched.clone(), heads: vec![] },
+        }
+    }
+}
+
+fn members_prefix() -> String {
+    format!("{}/", member::COLLECTION)
+}
+
+/// Looks for a record in the cells of one chunk. `None` if a later chunk may have one.
+fn search(cells: &[u8]) -> Result<Option<Finding>, DecodeError> {
+    let prefix = members_prefix();
+    for cell in read_cells(cells, OwnSlots) {
+        let (document, cell) = cell?;
+        if document.starts_with(&prefix) {
+            let is_gate = CellKey::decode(cell.key).is_some_and(|key| key.field == gate::OPENED);
+            if is_gate && cell.entries.iter().any(|staged| staged.entry.value.is_some()) {
+                return Ok(Some(Finding::Record));
+            }
+        } else if document > prefix.as_str() {
+            return Ok(Some(Finding::NoRecord));
+        }
+    }
+    Ok(None)
+}
+
+impl Peers {
+    /// The peers that this node refuses for the reason [`CLOSED`].
+    pub fn with_closed_gate(&self) -> impl Iterator<Item = NodeId> {
+        self.iter().filter(|(_, peer)| peer.has_closed_gate).map(|(id, _)| *id)
+    }
+}
+
+impl Membership {
+    /// Returns an inquiry if a link with this protocol must not be established yet.
+    pub fn inquiry_for(&self, protocol: u16, config: &Config) -> Option<Inquiry> {
+        let is_unsure = self.members.gate.opened < ASSUMED_LEVEL && gate::own_level(config) == FEATURE_LEVEL;
+        (protocol < ASSUMING_PROTOCOL && is_unsure).then(Inquiry::default)
+    }
+
+    /// Handles a message that needs an established link, but came on another one.
+    pub fn on_early_message(
+        &mut self,
+        peer: NodeId,
+        message: &Message<'_>,
+        cx: &mut Context<'_>,
+    ) -> Result<(), DecodeError> {
+        let Some(record) = cx.peers.get_mut(&peer) else { return Ok(()) };
+        let Some(link) = &mut record.link else { return Ok(()) };
+        let Some(inquiry) = &mut link.inquiry else {
+            // The peer may have sent this message before it got our refusal.
+            cx.out.tally.refused += 1;
+            return Ok(());
+        };
+        let (answer, finding) = inquiry.handle(message, cx.now.mono_ms())?;
+        answer.iter().for_each(|answer| link.send_early(peer, answer, &cx.state.replica_table, cx.out));
+        // A peer without data is about to get ours. It needs the record with it, or its gate would stay closed.
+        let is_joining = matches!(message, Message::Heartbeat { has_data: false, .. }) && self.has_data();
+        match finding {
+            Some(Finding::Record) => self.open_gate(ASSUMED_LEVEL, cx.config),
+            Some(Finding::NoRecord) if !std::mem::replace(&mut record.has_closed_gate, true) => {
+                cx.out.emit(Event::ClosedGate { peer });
+            }
+            _ if is_joining => self.open_gate(ASSUMED_LEVEL, cx.config),
+            _ => {}
+        }
+        if self.members.gate.opened >= ASSUMED_LEVEL {
+            cx.out.push(Output::Disconnect { peer, link: link.id, reason: ENDED.into() });
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::engine::Limits;
+    use crate::engine::test_cluster::TestCluster;
+
+    /// Fills several chunks before the member documents, and several after them.
+    fn fill(world: &mut TestCluster) {
+        for name in ["aa", "zz"].into_iter().flat_map(|collection| (0..40).map(move |n| format!("{collection}/{n}"))) {
+            world.put(0, &name, json!({ "gate": 1, "text": "x".repeat(30_000) }));
+        }
+        world.settle();
+    }
+
+    fn refusals(world: &TestCluster, node: usize) -> usize {
+        world.nodes[node].events.iter().filter(|event| matches!(event, Event::ClosedGate { .. })).count()
+    }
+
+    fn refused(world: &TestCluster, node: usize) -> Vec<NodeId> {
+        world.replica(node).peers().with_closed_gate().collect()
+    }
+
+    #[test]
+    fn a_peer_with_a_closed_gate_gets_nothing_until_an_admin_opens_it() {
+        let mut world = TestCluster::with_closed_gate(2);
+        fill(&mut world);
+        world.upgrade(1);
+        world.put(1, "notes/new", json!({ "n": 1 }));
+        world.put(0, "notes/old", json!({ "n": 1 }));
+        world.run(5_000);
+        let sent_bytes = world.sent_bytes;
+        world.run(30_000);
+        assert!(world.sent_bytes - sent_bytes < 30_000, "the same documents were sent again");
+        assert_eq!((refused(&world, 1), refusals(&world, 1)), (vec![world.id(0)], 1));
+        assert!(world.replica(0).view("notes/new").is_none() && world.replica(1).view("notes/old").is_none());
+
+        world.edit(0, &member::name(world.id(0)), gate::opening(1));
+        world.run(10_000);
+        assert_eq!(refused(&world, 1), []);
+        assert!(world.agree() && world.replica(0).view("notes/new").is_some());
+    }
+
+    #[test]
+    fn a_new_node_does_not_join_while_the_gate_is_closed() {
+        let mut world = TestCluster::with_closed_gate(1);
+        let new = world.join_as("new");
+        world.run(10_000);
+        assert_eq!(refused(&world, new), [world.id(0)]);
+        assert!(!world.replica(new).membership().has_data() && world.replica(0).members().len() == 1);
+    }
+
+    #[test]
+    fn a_new_node_joins_the_previous_version_and_fetches_the_data_once() {
+        let mut world = TestCluster::of_previous_level(1, Limits::default());
+        fill(&mut world);
+        let (sent_bytes, new) = (world.sent_bytes, world.join_as("new"));
+        world.run(5_000);
+        assert!(world.agree() && world.replica(new).membership().has_data());
+        assert_eq!(refusals(&world, new), 0);
+        assert!(world.sent_bytes - sent_bytes < 80 * 30_000 * 5 / 4);
+    }
+
+    /// The upgraded nodes have no quorum, so they cannot open the gate by themselves.
+    #[test]
+    fn nodes_without_a_record_link_with_each_other_and_let_the_previous_version_join() {
+        let mut world = TestCluster::with_closed_gate(5);
+        world.run(20_000);
+        world.partition(&[0, 1], &[2, 3, 4]);
+        [0, 1].into_iter().for_each(|node| world.upgrade(node));
+        world.put(0, "notes/a", json!({ "n": 1 }));
+        world.run(5_000);
+        assert!(world.replica(1).view("notes/a").is_some());
+        assert_eq!(world.replica(1).members().gate.opened, 0);
+
+        world.old_levels_behind = 1;
+        world.old_nodes.insert(5);
+        world.cut.extend([(2, 5), (3, 5), (4, 5)]);
+        let new = world.join_as("new");
+        // Its first join is interrupted when it knows the cluster, and has no data.
+        while world.replica(new).cluster().is_none() {
+            world.deliver(0, new);
+            world.deliver(new, 0);
+        }
+        assert!(!world.replica(new).membership().has_data());
+        world.restart(new, None);
+        world.run(10_000);
+        assert!(world.replica(new).view("notes/a").is_some());
+        assert_eq!(world.replica(new).members().gate.opened, 1);
+    }
+}
