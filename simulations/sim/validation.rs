@@ -336,7 +336,6 @@ fn try_put(address: &Address, schema: Schema, write: Write) -> Result<(), PlanEr
         me: me.expect("an empty table has room"),
         versioning: Versioning { tips: &Tips::default(), next_seq: 1, document: address.as_str() },
         drafts: &Drafts::inline(),
-        is_gate_open: true,
         saves_room: false,
     };
     plan(None, planner, &write, &mut Vec::new())

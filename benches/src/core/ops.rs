@@ -232,7 +232,6 @@ impl Set {
             me: self.slot,
             versioning: Versioning { tips: &Tips::default(), next_seq: self.seq + 1, document: Self::NAME },
             drafts: &Drafts::inline(),
-            is_gate_open: true,
             saves_room: false,
         };
         let document = self.state.document(Self::NAME);

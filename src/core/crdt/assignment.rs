@@ -13,9 +13,6 @@
 //! assignment   an envelope (see `based`) with the integer `value - sum of the copies` | copy…
 //! copy         node u64 | writer u64 | version u64 | net i128
 //! ```
-//!
-//! Version 0.2 reads only the integer, and adds all shares to it. That gives the same count, unless a removal is
-//! concurrent.
 
 use std::collections::{BTreeMap, BTreeSet};
 

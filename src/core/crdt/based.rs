@@ -48,8 +48,7 @@ pub fn has_ancestry(bytes: &[u8]) -> bool {
     own_version(bytes).is_some()
 }
 
-/// Wraps a value and further bytes. It has the form of a version with the depth 0, so version 0.2 reads the value and
-/// ignores the rest.
+/// Wraps a value and further bytes. It has the form of a version with the depth 0, which no real version has.
 pub(super) fn envelope(value: &[u8], rest: &[u8]) -> Vec<u8> {
     let mut bytes = vec![BASED];
     Version { chain: 0, depth: 0, value }.write(&mut bytes);

@@ -136,7 +136,8 @@ pub fn renew(state: &State<'_>, me: ReplicaId) -> Change {
     own_share(state, me, 0)
 }
 
-fn own_share(state: &State<'_>, me: ReplicaId, step: i128) -> Change {
+/// Adds `step` to the share of `me`, whatever the bounds.
+pub fn own_share(state: &State<'_>, me: ReplicaId, step: i128) -> Change {
     let (mut up, mut down, mut supersedes) = (0i128, 0i128, state.records.to_vec());
     for entry in state.live.iter().filter(|entry| entry.replica == me) {
         if let Ok(Value::Count { up: u, down: d }) = Value::decode(entry.value) {

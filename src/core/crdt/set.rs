@@ -27,7 +27,7 @@ impl ListId {
         Self(xxh3_64_with_seed(&list.replica.to_bytes(), list.dot.seq()).to_le_bytes())
     }
 
-    /// Names all equal lists. Several nodes can store the same default, and version 0.2 knows only this form.
+    /// Names all equal lists. Several nodes can store the same default, and version 0.2 wrote only this form.
     pub fn of_value(list: &[u8]) -> Self {
         Self(xxh3_64(list).to_le_bytes())
     }

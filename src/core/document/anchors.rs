@@ -3,7 +3,7 @@
 //! An edit often stores the whole value, so it would survive the removal with all the old content. Therefore each value
 //! has an *anchor*: an entry with an id, which only a creation and a plain put write. Each other writer stores a
 //! *tie*: an entry with the ids of the anchors that it saw. If none of them is left, readers ignore all entries of that
-//! writer. Entries without a tie always count: version 0.2 writes them, and so do the writers of anchors.
+//! writer. Entries without a tie always count: the writer of an anchor stores none, and neither did version 0.2.
 //!
 //! The first edit of a value from before the schema leaves that value in place, as the anchor. Its id is a hash of the
 //! dots, and is odd. Other ids are even.

@@ -43,8 +43,6 @@ pub struct Planner<'a> {
     pub versioning: Versioning<'a>,
     /// Precomputed edits of texts and JSON values.
     pub drafts: &'a Drafts,
-    /// If false, the plan has only entries that version 0.2 reads in the same way.
-    pub is_gate_open: bool,
     /// If true, a put is an edit, and a removal leaves no copies of shares. This is for writes that are too large
     /// otherwise.
     pub saves_room: bool,

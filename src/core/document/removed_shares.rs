@@ -56,7 +56,7 @@ impl Planner<'_> {
         out: &mut Vec<PlannedOp>,
     ) {
         let mut copies: BTreeMap<Vec<u8>, Vec<Share>> = BTreeMap::new();
-        for key in removed.filter(|_| self.is_gate_open && !self.saves_room) {
+        for key in removed.filter(|_| !self.saves_room) {
             let Some(((kind, beside), cell)) = beside(key).and_then(|it| Some((it, document.cell(key)?))) else {
                 continue;
             };

@@ -4,12 +4,16 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value as Json, json};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::cell::EntryRef;
 use super::draft::Drafts;
 use super::*;
 use crate::clock::{Dot, HybridTime, Slot};
 use crate::crdt::based::{Tips, Versioning};
+use crate::crdt::collaborative::{Cells, Draft};
+use crate::crdt::text::{self, TextEdit};
+use crate::crdt::{FieldKind, Value};
 
 mod replicated_document;
 mod types;
@@ -281,20 +285,37 @@ fn the_siblings_of_a_counter_include_the_later_increments() {
     assert_eq!((world.fields(0), world.siblings(0, "restarts")), (json!({"restarts": 10}), vec![json!(10), json!(7)]));
 }
 
+/// Version 0.2 set a counter through its share, named a list by its value, and gave a text or a JSON value no anchor.
 #[test]
-fn a_closed_gate_admits_only_entries_that_the_previous_version_reads() {
-    let mut world = ReplicatedDocument::new(2);
-    world.is_gate_open = false;
-    world.put(0, json!({"restarts": 5, "notes": "a", "config": [1]})).unwrap();
-    world.write(0, Write::Edits(vec![incr("restarts", 1), set("notes", json!("ab"))])).unwrap();
-    world.put(0, json!({"restarts": 2, "notes": "abc"})).unwrap();
-    assert_eq!(world.fields(0), json!({"restarts": 2, "notes": "abc"}));
-    world.write(0, Write::Delete).unwrap();
-    for op in &world.log {
-        let key = CellKey::decode(&op.key).unwrap();
-        assert!(key.tag != cell::REMOVED_SHARES && matches!(key.sub, b"" | b"+"), "{key:?}");
-        assert_ne!(op.value.as_ref().and_then(|value| value.first()), Some(&8), "an assignment with shares");
-    }
+fn the_entries_of_version_0_2_can_be_read_and_edited() {
+    let (empty, me) = (Cells::default(), replica_id(0));
+    let snapshot = |draft: Draft| draft.place(&empty, me).unwrap().remove(0).1.value.unwrap();
+    let (list, a) = (Value::encode_json(&json!(["a", "b"])), Value::encode_json(&json!("a")));
+    let entries = [
+        ("restarts", FieldKind::Contested, vec![], Value::Int(5).encode()),
+        ("restarts", FieldKind::PnCounter, vec![], Value::Count { up: 1, down: 4 }.encode()),
+        ("labels", FieldKind::OrSet, a, xxh3_64(&list).to_le_bytes().to_vec()),
+        ("labels", FieldKind::OrSet, vec![], vec![]),
+        ("labels", FieldKind::Contested, vec![], list),
+        ("notes", FieldKind::Text, vec![], snapshot(text::edit(&empty, me, &[TextEdit::Set("old")]).unwrap())),
+        ("config", FieldKind::Json, vec![], snapshot(crate::crdt::json::set(&empty, me, &json!({"a": 1})).unwrap())),
+    ];
+    let ops = entries.map(|(field, kind, sub, value)| {
+        let key = CellKey { field, tag: kind.tag(), sub: &sub }.encode();
+        PlannedOp { key, value: Some(value), supersedes: Vec::new() }
+    });
+    let mut world = ReplicatedDocument::new(2).holding(json!({}));
+    world.apply(0, ops.into());
+    world.sync();
+    assert_eq!(world.fields(1), json!({"restarts": 2, "labels": ["b"], "notes": "old", "config": {"a": 1}}));
+
+    let insert = |at, text: &str| Edit::Splice { field: "notes".into(), at, delete: 0, insert: text.into() };
+    world.meet(
+        &[incr("restarts", 1), add("labels", json!("c")), insert(0, "an "), set("config", json!({"a": 2}))],
+        &[set("restarts", json!(10)), insert(3, " text"), set("config", json!({"a": 1, "b": 1}))],
+    );
+    let edited = json!({"restarts": 11, "labels": ["b", "c"], "notes": "an old text", "config": {"a": 2, "b": 1}});
+    assert_eq!(world.fields(1), edited);
 }
 
 #[test]
@@ -451,9 +472,9 @@ fn the_etag_follows_every_change_and_nothing_else() {
 fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
     let mut world = ReplicatedDocument::with_schema(1, "");
     world.write(0, Write::Upsert((0..3_000).map(|n| add("s", json!(n))).collect())).unwrap();
-    let key = CellKey { field: "s", tag: crate::crdt::FieldKind::Contested.tag(), sub: b"" }.encode();
+    let key = CellKey { field: "s", tag: FieldKind::Contested.tag(), sub: b"" }.encode();
     // A concurrent writer used the field as a register. The cell of the register comes after all elements.
-    let (mut packed, value) = (Vec::new(), crate::crdt::Value::Null.encode());
+    let (mut packed, value) = (Vec::new(), Value::Null.encode());
     EntryRef { dot: Dot::new(Slot(0), 9_000), at: HybridTime(1), value: Some(&value) }.encode_into(&mut packed);
     world.replicas[0].document.put(&key, &packed);
     let mut ops = Vec::new();
@@ -464,7 +485,6 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
         me: Slot(0),
         versioning: Versioning { tips: &Tips::default(), next_seq: 1, document: "a/1" },
         drafts: &Drafts::inline(),
-        is_gate_open: true,
         saves_room: false,
     };
     plan(Some(&replica.document), planner, &Write::Edits(vec![add("s", json!(1))]), &mut ops).unwrap();

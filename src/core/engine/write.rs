@@ -13,9 +13,11 @@ use super::members::Membership;
 use super::members::fence::FenceState;
 use super::{Incident, Mutant, growth};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
+use crate::crdt::assignment::Assignment;
 use crate::crdt::based::{self, Tips, Versioning};
-use crate::crdt::register;
+use crate::crdt::{counter, register};
 use crate::document::batch::{BATCH_BYTES_MAX, Dots, OPS_MAX, OpRef};
+use crate::document::cell::CellKey;
 use crate::document::draft::Drafts;
 use crate::document::plan::plan;
 use crate::document::view::EXISTENCE_KEY;
@@ -92,7 +94,6 @@ pub struct WriteSnapshot {
     tips: Arc<Tips>,
     next_seq: u64,
     awaits_creation: bool,
-    is_gate_open: bool,
     /// See [`Schemas::rule_changes`](super::schemas::Schemas::rule_changes).
     rule_changes: u64,
 }
@@ -121,7 +122,6 @@ impl WriteSnapshot {
             tips: &self.tips,
             next_seq: self.next_seq,
             awaits_creation: self.awaits_creation,
-            is_gate_open: self.is_gate_open,
         };
         let ops = basis.plan_all(writes, &drafts)?;
         Ok(Planned { snapshot: self, ops, drafts: drafts.recorded() })
@@ -167,7 +167,6 @@ struct Basis<'a> {
     next_seq: u64,
     /// False only if a test has planted the bug `CreationNotAwaited`.
     awaits_creation: bool,
-    is_gate_open: bool,
 }
 
 impl Basis<'_> {
@@ -187,7 +186,7 @@ impl Basis<'_> {
         drafts: &Drafts,
         saves_room: bool,
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
-        let Self { replica_table, me, is_gate_open, .. } = *self;
+        let Self { replica_table, me, .. } = *self;
         let mut all = Vec::with_capacity(writes.len());
         let mut ops = Vec::new();
         let mut ahead: BTreeMap<&str, Document> = BTreeMap::new();
@@ -197,7 +196,7 @@ impl Basis<'_> {
         for (n, (address, write)) in writes.iter().enumerate() {
             let (stored, schema) = (self.target)(n);
             let versioning = Versioning { tips: self.tips, next_seq: self.next_seq, document: address.as_str() };
-            let planner = Planner { schema, replica_table, me, versioning, drafts, is_gate_open, saves_room };
+            let planner = Planner { schema, replica_table, me, versioning, drafts, saves_room };
             let document = ahead.get(address.as_str()).or(stored);
             plan(document, planner, write, &mut ops)
                 .map_err(|cause| WriteError::Plan { address: address.clone(), cause })?;
@@ -215,6 +214,16 @@ impl Basis<'_> {
             all.extend(ops.drain(..).map(|op| (n, op)));
         }
         Ok(all)
+    }
+
+    /// For the planted bug `CounterSetByDifference`: the increment that replaces an assignment in the write `n`.
+    fn by_difference(&self, n: usize, op: &PlannedOp) -> Option<PlannedOp> {
+        let wanted = Assignment::decode(op.value.as_ref()?).filter(|it| !it.seen.is_empty())?.value;
+        let seen = reading::cells((self.target)(n).0?, CellKey::decode(&op.key)?.field, self.replica_table);
+        let cell = seen.iter().find(|cell| cell.kind.is_counter())?;
+        let by = wanted - reading::count(&seen, cell.kind);
+        let change = counter::own_share(&cell.state, *self.replica_table.id(self.me), by);
+        Some(PlannedOp { key: cell.key.to_vec(), value: change.value, supersedes: change.supersedes })
     }
 }
 
@@ -266,7 +275,6 @@ impl LocalWrites {
             tips: self.tips.clone(),
             next_seq: state.clock.get(me) + 1,
             awaits_creation: !config.planted(Mutant::CreationNotAwaited),
-            is_gate_open: true,
             rule_changes: schemas.rule_changes(),
         }
     }
@@ -286,7 +294,6 @@ impl LocalWrites {
             tips: &self.tips,
             next_seq: cx.state.clock.get(cx.own.slot) + 1,
             awaits_creation: !cx.config.planted(Mutant::CreationNotAwaited),
-            is_gate_open: !cx.config.planted(Mutant::CounterSetByDifference),
         };
         let planted = |mutant| cx.config.planted(mutant);
         let mut ops = match planted(Mutant::ShownValueDropped) || planted(Mutant::PutLeavesHalf) {
@@ -295,6 +302,9 @@ impl LocalWrites {
             }
             false => basis.plan_all(writes, drafts)?,
         };
+        if planted(Mutant::CounterSetByDifference) {
+            ops = ops.into_iter().map(|(n, op)| (n, basis.by_difference(n, &op).unwrap_or(op))).collect();
+        }
         if (planted(Mutant::PutRevivesTask) || planted(Mutant::PutLeavesHalf))
             && matches!(writes, [(_, Write::Put(_))])
             && ops.iter().all(|(_, op)| op.key != EXISTENCE_KEY)

@@ -78,7 +78,6 @@ impl Replica {
             me: self.me,
             versioning,
             drafts,
-            is_gate_open: true,
             saves_room: false,
         };
         let mut ops = Ops { first: Dot::new(self.me, self.seq + 1), time, ops: Vec::new() };

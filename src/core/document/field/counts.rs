@@ -38,13 +38,6 @@ impl FieldPlan<'_> {
         }
         let counters = || seen.iter().filter(|it| it.kind.is_counter());
         let shares = || counters().flat_map(|cell| cell.state.live.iter().map(|entry| (cell.kind, entry)));
-        if !self.planner.is_gate_open && shares().next().is_some() {
-            self.keep_only(seen, field.kind);
-            let sum = reading::count(seen, field.kind);
-            // With the policy `reset`, a sum past the bound reads as 0. So count from 0, not from the stored sum.
-            let restarts = field.overflow == Overflow::Reset && counter_of(field, sum).read(sum) != sum;
-            return self.count(seen, field, 0, if restarts { wanted } else { wanted - sum });
-        }
         let copies: Vec<_> = shares().map(|(kind, entry)| self.planner.copy_of(kind, entry)).collect();
         let assignment = (!copies.is_empty()).then(|| Assignment { value: wanted, seen: copies }.encode()).flatten();
         let stays = |kind: FieldKind| kind == FieldKind::Contested || kind.is_counter() && assignment.is_some();
@@ -57,7 +50,7 @@ impl FieldPlan<'_> {
         self.push_checked(FieldKind::Contested, Some(change))
     }
 
-    pub(super) fn count(&mut self, seen: &[Seen<'_>], field: &Field, default: i64, by: i128) -> Result<(), PlanError> {
+    fn count(&mut self, seen: &[Seen<'_>], field: &Field, default: i64, by: i128) -> Result<(), PlanError> {
         let (state, sum) = (state_of(seen, field.kind, b""), i128::from(default) + reading::count(seen, field.kind));
         let step = counter_of(field, sum).increment(&state, self.planner.id(), sum - counter::sum(&state.live), by);
         if default != 0 && !matches!(step, Ok(Step::Restart(_))) {
@@ -70,7 +63,7 @@ impl FieldPlan<'_> {
             Step::Nothing if state.live.is_empty() => self.renew_share(seen, field.kind),
             Step::Nothing => {}
             Step::Restart(change) => {
-                let start = self.planner.is_gate_open.then(|| self.empty_share(field.kind));
+                let start = Some(self.empty_share(field.kind));
                 self.planner.copy_shares(self.document, seen.iter().map(|cell| cell.key), start, self.out);
                 seen.iter().filter(|cell| cell.kind != field.kind).for_each(|cell| self.remove_cell(cell));
                 self.push(field.kind, Some(change));

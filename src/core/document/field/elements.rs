@@ -121,10 +121,7 @@ impl FieldPlan<'_> {
         for (entry, items) in register.map(reading::lists).unwrap_or_default() {
             let is_provisional =
                 entry.dot.slot() == self.planner.me && entry.dot.seq() >= self.planner.versioning.next_seq;
-            let id = match self.planner.is_gate_open && !is_provisional {
-                true => set::ListId::of_entry(&entry),
-                false => set::ListId::of_value(entry.value),
-            };
+            let id = if is_provisional { set::ListId::of_value(entry.value) } else { set::ListId::of_entry(&entry) };
             if default.as_ref().is_none_or(|(default, _)| default != entry.value) {
                 lists.push((id, items.iter().map(Value::encode_json).collect()));
             }

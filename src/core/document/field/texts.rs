@@ -34,7 +34,7 @@ impl FieldPlan<'_> {
         let mut changes = self.planner.drafts.edit(&self.path(), &cells, self.planner.id(), new_value)?;
         let others = || seen.iter().filter(|cell| cell.kind != kind);
         let is_contained = older.is_some() || others().any(|cell| !cell.hidden.is_empty());
-        let keeps_older = is_contained && !is_put && self.planner.is_gate_open;
+        let keeps_older = is_contained && !is_put;
         let removes_older = !keeps_older && others().next().is_some();
         if changes.is_empty() && !removes_older {
             return Ok(());
@@ -42,12 +42,10 @@ impl FieldPlan<'_> {
         if removes_older {
             self.remove_cells(others());
         }
-        if self.planner.is_gate_open {
-            let mut ids = anchors::known(seen, kind);
-            ids.extend(older.as_ref().and_then(|_| anchors::of_older_value(seen, kind)));
-            let writes_anchor = is_put || ids.is_empty() || removes_older;
-            self.tie(seen, kind, ids, writes_anchor, &mut changes);
-        }
+        let mut ids = anchors::known(seen, kind);
+        ids.extend(older.as_ref().and_then(|_| anchors::of_older_value(seen, kind)));
+        let writes_anchor = is_put || ids.is_empty() || removes_older;
+        self.tie(seen, kind, ids, writes_anchor, &mut changes);
         for cell in seen.iter().filter(|cell| cell.kind == kind && !cell.hidden.is_empty()) {
             match changes.iter_mut().find(|(sub, _)| *sub == cell.sub) {
                 Some((_, change)) => change.supersedes.extend(cell.hidden.iter().map(|entry| entry.dot)),

@@ -64,7 +64,6 @@ pub struct ReplicatedDocument {
     pub replicas: Vec<Replica>,
     pub log: Vec<Op>,
     pub now_ms: u64,
-    pub is_gate_open: bool,
 }
 
 pub struct Replica {
@@ -93,13 +92,7 @@ impl ReplicatedDocument {
             Replica { replica_table, document: Document::default(), has: Vec::new(), seq: 0 }
         };
         let replicas = (0..replicas).map(replica).collect();
-        Self {
-            schema: Schema::parse(schema).unwrap(),
-            replicas,
-            log: Vec::new(),
-            now_ms: 1_000_000,
-            is_gate_open: true,
-        }
+        Self { schema: Schema::parse(schema).unwrap(), replicas, log: Vec::new(), now_ms: 1_000_000 }
     }
 
     /// Gives the document these fields at every replica.
@@ -126,11 +119,15 @@ impl ReplicatedDocument {
             me,
             versioning: Versioning { tips: &Tips::default(), next_seq: replica.seq + 1, document: "a/1" },
             drafts: &Drafts::inline(),
-            is_gate_open: self.is_gate_open,
             saves_room: false,
         };
         let mut ops = Vec::new();
         plan(Some(&replica.document), planner, &write, &mut ops)?;
+        Ok(self.apply(at, ops))
+    }
+
+    /// Applies ops as a write of one replica. Returns their number.
+    pub fn apply(&mut self, at: usize, ops: Vec<PlannedOp>) -> usize {
         self.now_ms += 1;
         let keys: std::collections::BTreeSet<_> = ops.iter().map(|op| op.key.clone()).collect();
         assert_eq!(keys.len(), ops.len(), "a plan names a cell twice");
@@ -144,7 +141,7 @@ impl ReplicatedDocument {
             self.log.push(Op { dot, at: at_time, key: op.key, value: op.value, supersedes });
             self.deliver(at, self.log.len() - 1);
         }
-        Ok(count)
+        count
     }
 
     pub fn deliver(&mut self, to: usize, op: usize) {
