@@ -34,8 +34,8 @@ const BATCHES_UNSAVED_MAX: usize = 16;
 const LISTED_MAX: usize = 1_000;
 
 const AHEAD: &str = "written while a clock was ahead, so its past is uncertain; check with --force --dry-run";
-const TWICE: &str = "this node reaches no majority, and a second restore on the other side would change its counters \
-                     or texts twice; restore it on the larger side, or use --force on one side only";
+const TWICE: &str = "this node reaches no majority, and a second restore on the other side would change its texts \
+                     twice; restore it on the larger side, or use --force on one side only";
 
 /// A restore. It runs on its own thread, because it reads files between its writes.
 pub(super) struct Restore<'a> {
