@@ -17,7 +17,7 @@ use futures::FutureExt;
 
 use crate::Broken;
 use crate::data::DataNode;
-use crate::data::write::WriteError;
+use crate::data::write::{DocumentWrite, Durability, Origin, WriteError};
 
 impl Host for DataNode {
     type Time = Instant;
@@ -47,11 +47,13 @@ impl Host for DataNode {
     }
 
     fn edit_by(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError> {
-        self.edit_now(address, edits)
+        let compute = |replica: &Replica, _| Ok(vec![DocumentWrite::edit(address.clone(), edits(replica))]);
+        self.apply_now(Origin::Owner, Durability::Local, compute).map(drop)
     }
 
     fn write_by(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
-        self.write_now(writes)
+        let compute = |replica: &Replica, _| Ok(writes(replica).into_iter().map(DocumentWrite::of_workflow).collect());
+        self.apply_now(Origin::Upkeep, Durability::Local, compute).map(drop)
     }
 
     async fn durable(&self) -> Result<(), WriteError> {

@@ -21,7 +21,7 @@ use crate::data::DataNode;
 use crate::data::parts::write_whole;
 use crate::data::reserved::{Plain, check_plain, check_schema_change, is_revocation};
 use crate::data::write::decision::{DecideError, Decision};
-use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, TRIES_MAX, WriteBody, WriteError};
+use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, Origin, TRIES_MAX, WriteBody, WriteError};
 
 /// The reason why a document was not imported completely.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -160,7 +160,7 @@ pub(crate) async fn write_back(
             missing: Missing::Create,
             diff: true,
         };
-        match node.apply(vec![write], Durability::Memory).await {
+        match node.write_as(Origin::Owner, vec![write], Durability::Memory).await {
             Ok(_) => return Ok(()),
             Err(WriteError::Precondition { .. }) => tries += 1,
             Err(error) => match not_taken_back(&error, &here) {

@@ -120,7 +120,7 @@ impl Writer<'_> {
             {
                 break;
             }
-            match self.node.edit_if_same(self.address, &now, part).await {
+            match self.node.apply_if_same(self.address, &now, part).await {
                 Ok(Some(after)) => {
                     self.known = after;
                     self.has_written = true;

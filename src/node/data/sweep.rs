@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_core::document::{Address, Document};
+use folkmoot_core::document::{Address, Document, Write};
 use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::write::WriteError;
-use folkmoot_core::engine::{Now, Replica};
+use folkmoot_core::engine::{Awaited, Now, Replica};
 
 use crate::data::DataNode;
 
@@ -66,7 +66,7 @@ pub(crate) fn sweep_step(
         let replica = node.inner.replica.read();
         replica.membership().synced(node.now()).map(|then| select(&replica, then)).unwrap_or_default()
     };
-    if step.selected.is_empty() || node.check_reserve().is_err() {
+    if step.selected.is_empty() || node.check_node().is_err() {
         return step.next;
     }
     let next = node.inner.with_replica(|replica, now| {
@@ -77,12 +77,20 @@ pub(crate) fn sweep_step(
         if step.selected.len() < estimated {
             replica.sweep_links();
         }
-        if let Err(error) = remove(replica, &step.selected, now) {
+        if node.check_not_stopping().is_ok()
+            && let Err(error) = remove(replica, &step.selected, now)
+        {
             tracing::debug!(%error, "expired documents stay for now");
         }
         step.next
     });
     next.ok()?
+}
+
+/// Deletes documents at once, without an expiry mark. Pass it to [`sweep_step`].
+pub(crate) fn delete(replica: &mut Replica, addresses: &[Address], now: Now) -> Result<(), WriteError> {
+    let deletions = Vec::from_iter(addresses.iter().map(|address| (address.clone(), Write::Delete)));
+    replica.write(&deletions, Awaited::Here, now).map(drop)
 }
 
 /// The number of reachable members that come before this node. Each member waits longer than the previous one. So

@@ -68,9 +68,9 @@ impl Agents {
         let mut addresses = vec![address(&self.task, agent)?];
         let written = self.node.write_planned(Durability::Local, |replica, _| {
             addresses.extend(sent_by(replica, &self.task, agent));
-            Ok((addresses.into_iter().map(|address| DocumentWrite::new(address, WriteBody::Delete)).collect(), ()))
+            Ok(addresses.into_iter().map(|address| DocumentWrite::new(address, WriteBody::Delete)).collect())
         });
-        match written.await.map(|((), receipt)| receipt) {
+        match written.await {
             Err(WriteError::NotFound { .. }) => Err(self.not_found(agent)),
             written => Ok(written?),
         }

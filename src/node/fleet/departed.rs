@@ -4,14 +4,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use folkmoot_core::document::{Address, Document, Write};
-use folkmoot_core::engine::write::WriteError;
-use folkmoot_core::engine::{Awaited, Now, Replica};
+use folkmoot_core::document::Document;
+use folkmoot_core::engine::Replica;
 use folkmoot_fleet::services::{INSTANCES, instance};
 use folkmoot_fleet::{Host, capacity, workers};
 
 use crate::data::DataNode;
-use crate::data::sweep::{STEP_EVERY, Step, sweep_step};
+use crate::data::sweep::{STEP_EVERY, Step, delete, sweep_step};
 
 /// The pause between two sweeps.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -64,6 +63,7 @@ async fn sweep(node: &DataNode) -> bool {
                 is_clean.fetch_and(step.selected.is_empty(), Ordering::Relaxed);
                 step
             };
+            // After an expiry mark, the next host with this name would bring the old fields back.
             after = sweep_step(node, select, delete);
             if after.is_none() {
                 break;
@@ -75,12 +75,6 @@ async fn sweep(node: &DataNode) -> bool {
         }
     }
     true
-}
-
-/// After an expiry mark, the next host with this name would bring the old fields back.
-fn delete(replica: &mut Replica, addresses: &[Address], now: Now) -> Result<(), WriteError> {
-    let writes = Vec::from_iter(addresses.iter().map(|address| (address.clone(), Write::Delete)));
-    replica.write(&writes, Awaited::Here, now).map(drop)
 }
 
 /// True if the worker is the host of an ephemeral member that is gone.

@@ -53,7 +53,7 @@ async fn delete_next(node: &DataNode) -> bool {
 }
 
 fn next_due(node: &DataNode, limit: usize) -> Vec<Task> {
-    if node.check_reserve().is_err() {
+    if node.check_node().is_err() {
         return Vec::new();
     }
     let ages = node.state.noted_ages.0.lock().clone();

@@ -21,7 +21,7 @@ use super::ages::{Ages, note_pause};
 use super::messages;
 use crate::data::DataNode;
 use crate::data::schemas::check_ttl_delete;
-use crate::data::sweep::{STEP_EVERY, Step, held_ms, sweep_step, turn};
+use crate::data::sweep::{STEP_EVERY, Step, delete, held_ms, sweep_step, turn};
 use crate::store::DataDir;
 
 /// The pause between two sweeps of a collection is a quarter of its shortest time to live, within these limits.
@@ -80,7 +80,7 @@ pub(crate) async fn mark_expired(node: DataNode, dir: Weak<DataDir>) {
                 let delay_ms = |replica: &Replica| delay_ms(replica, messages::PAUSE);
                 let select =
                     |replica: &Replica, now| messages::next_expired(replica, &ages, after, delay_ms(replica), now);
-                sweep_step(&node, select, messages::remove)
+                sweep_step(&node, select, delete)
             } else {
                 sweep_step(&node, |replica, now| next_expired(replica, &ages, &collection, after, now), Replica::expire)
             };

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use folkmoot_core::document::{Address, Write};
-use folkmoot_core::engine::write::WriteError;
-use folkmoot_core::engine::{Awaited, Now, Replica};
+use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::messages::{COLLECTION, is_over};
 
 use super::ages::Ages;
@@ -21,9 +19,4 @@ pub(super) fn next_expired(replica: &Replica, ages: &Ages, after: Option<&str>, 
             Some(age_ms.saturating_sub(delay_ms))
         })
     })
-}
-
-pub(super) fn remove(replica: &mut Replica, expired: &[Address], now: Now) -> Result<(), WriteError> {
-    let deletions: Vec<_> = expired.iter().map(|address| (address.clone(), Write::Delete)).collect();
-    replica.write(&deletions, Awaited::Here, now).map(drop)
 }

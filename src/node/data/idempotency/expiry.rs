@@ -10,14 +10,14 @@
 use std::time::Duration;
 
 use folkmoot_core::clock::HybridTime;
-use folkmoot_core::document::{Document, Write};
+use folkmoot_core::document::Document;
 use folkmoot_core::engine::conflicts::IDEMPOTENCY;
 use folkmoot_core::engine::members::detector::Liveness;
-use folkmoot_core::engine::{Awaited, Now, Replica};
+use folkmoot_core::engine::{Now, Replica};
 
 use super::record::{AT_MS, REQUEST};
 use crate::data::DataNode;
-use crate::data::sweep::{STEP_EVERY, Step, held_ms, sweep_step, turn};
+use crate::data::sweep::{STEP_EVERY, Step, delete, held_ms, sweep_step, turn};
 
 /// The longest pause after the node has read all records.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
@@ -54,10 +54,7 @@ pub(crate) async fn delete_expired(node: DataNode) {
             () = node.stopping() => return,
         }
         let select = |replica: &Replica, now| next_expired(replica, after.as_deref(), age, now);
-        after = sweep_step(&node, select, |replica, expired, now| {
-            let deletions: Vec<_> = expired.iter().map(|address| (address.clone(), Write::Delete)).collect();
-            replica.write(&deletions, Awaited::Here, now).map(drop)
-        });
+        after = sweep_step(&node, select, delete);
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::engine::Replica;
+use folkmoot_fleet::Host;
 use folkmoot_fleet::repeats::{Admission, NumberedWrite, Refusal, Retention, Ticket, plan_expiry};
 
 use super::KeyRetention;
@@ -42,7 +43,7 @@ pub(super) async fn prepare(node: &DataNode, write: &NumberedWrite) -> Result<()
     if is_of_new_client && admission() == Ok(Admission::New) {
         let KeyRetention { age, keys_max } = node.state.idempotency.retention;
         let retention = Retention { clients_max: (keys_max / KEYS_PER_CLIENT).max(CLIENTS_MIN), idle_ms: millis(age) };
-        node.write_now(|replica| plan_expiry(replica, retention, node.now()))?;
+        node.write_by(|replica| plan_expiry(replica, retention, node.now()))?;
     }
     Ok(())
 }

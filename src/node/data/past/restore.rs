@@ -23,6 +23,7 @@ use crate::data::conflicts::Recovery;
 use crate::data::import::fields_here;
 use crate::data::parts::write_whole;
 use crate::data::reserved::{Plain, check_plain, rule_of};
+use crate::data::write::Origin;
 use crate::data::{DataNode, import};
 use crate::{DocumentWrite, IfMatch, ImportError, Missing, WriteBody, WriteError};
 
@@ -184,7 +185,7 @@ impl Restore<'_> {
     async fn write_batch(&self, batch: &mut [Step]) -> Result<(), PastError> {
         let plain = batch.iter().filter(|step| step.diff.is_some() && !step.is_alone);
         let writes: Vec<_> = plain.map(Step::write).collect();
-        let failed = self.node.apply(writes, Durability::Memory).await.is_err();
+        let failed = self.node.write_as(Origin::Owner, writes, Durability::Memory).await.is_err();
         for step in batch.iter_mut().filter(|step| step.diff.is_some() && (failed || step.is_alone)) {
             match self.write_alone(step).await {
                 Ok(kept) => kept.into_iter().for_each(|field| step.keep(field, "it is frozen or was written again")),
@@ -197,7 +198,7 @@ impl Restore<'_> {
     /// Returns the fields that did not get their planned values.
     async fn write_alone(&self, step: &Step) -> Result<Vec<String>, ImportError> {
         let Some(target) = &step.target else {
-            self.node.apply(vec![step.write()], Durability::Memory).await?;
+            self.node.write_as(Origin::Owner, vec![step.write()], Durability::Memory).await?;
             return Ok(Vec::new());
         };
         write_whole(&self.node, &step.address, target, &step.omitted, Some(&step.live)).await?;
@@ -220,7 +221,7 @@ impl Restore<'_> {
             let Some(edit) = edit_of(target, name).filter(|_| now.view.siblings.contains_key(name)) else { continue };
             let edit = DocumentWrite::edit(address.clone(), vec![edit]);
             let write = DocumentWrite { if_match: Some(IfMatch::Tags(vec![now.etag])), ..edit };
-            match self.node.apply(vec![write], Durability::Memory).await {
+            match self.node.write_as(Origin::Owner, vec![write], Durability::Memory).await {
                 Ok(_) | Err(WriteError::Frozen { .. }) => {}
                 Err(error) => return Err(error),
             }

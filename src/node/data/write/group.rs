@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
-use super::apply::{Applied, QUICK_BYTES_MAX, Transaction, is_too_slow};
+use super::apply::{Applied, Attempt, QUICK_BYTES_MAX, Transaction};
 use super::{Durability, WriteError};
 use crate::Broken;
 use crate::data::DataNode;
@@ -95,7 +95,7 @@ async fn run(node: DataNode, group: Arc<Group>) {
     let outcomes = node.inner.with_replica(|replica, now| {
         replica.write_together(now, |replica| {
             let apply = |Writer { node, transaction, .. }: &Writer| {
-                node.try_apply(replica, transaction, WRITE_BYTES_MAX, &Drafts::none(), now)
+                node.attempt(replica, transaction, WRITE_BYTES_MAX, &Drafts::none(), now)
             };
             Vec::from_iter(writers.iter().map(apply))
         })
@@ -105,11 +105,12 @@ async fn run(node: DataNode, group: Arc<Group>) {
     let mut waiting = Vec::with_capacity(writers.len());
     for (Writer { transaction, answer, .. }, outcome) in writers.into_iter().zip(outcomes) {
         match outcome {
-            Ok(applied) if applied.seq.is_some() && transaction.durability == Durability::Local => {
+            Ok(Attempt::Applied(applied)) if applied.seq.is_some() && transaction.durability == Durability::Local => {
                 waiting.push((answer, applied));
             }
-            outcome if is_too_slow(&outcome) => drop(answer.send(Grouped::Returned(transaction))),
-            outcome => drop(answer.send(Grouped::Done(outcome))),
+            Ok(Attempt::Applied(applied)) => drop(answer.send(Grouped::Done(Ok(applied)))),
+            Ok(Attempt::TooSlow) => drop(answer.send(Grouped::Returned(transaction))),
+            Err(error) => drop(answer.send(Grouped::Done(Err(error)))),
         }
     }
     let Some(seq) = waiting.last().and_then(|(_, applied)| applied.seq) else { return };

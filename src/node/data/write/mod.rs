@@ -4,18 +4,21 @@
 //! |---|---|
 //! | `transaction` | [`Node::write`](crate::Node::write) and its receipt. Start reading here |
 //! | `request` | the write of one document, and its size |
+//! | `checks` | the list of all checks, and who is exempt from them |
 //! | `apply` | plans the write with or without the lock, and applies it |
 //! | `group` | applies the small writes of many clients in one step |
 //! | `decision` | turns a write into a decision of the voters |
 //! | `durability` | waits for the disks |
 
 mod apply;
+mod checks;
 pub(crate) mod decision;
 mod durability;
 mod group;
 mod request;
 mod transaction;
 
+pub(crate) use checks::Origin;
 pub use folkmoot_contract::Durability;
 pub use folkmoot_fleet::write::WriteError;
 pub(crate) use group::OpenGroup;

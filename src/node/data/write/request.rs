@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::patch::text_bytes;
-use folkmoot_core::document::{Address, Document, Edit, Schema};
+use folkmoot_core::document::{Address, Document, Edit, Schema, Write};
 use folkmoot_fleet::vms;
 use json_patch::PatchOperation;
 use serde_json::{Map, Value as Json};
@@ -36,6 +36,18 @@ impl DocumentWrite {
     /// Edits a document that exists.
     pub fn edit(address: Address, edits: Vec<Edit>) -> Self {
         Self::new(address, WriteBody::Edits(edits))
+    }
+
+    /// Converts a write of [`folkmoot_fleet`], which knows only the engine's type.
+    pub(crate) fn of_workflow((address, write): (Address, Write)) -> Self {
+        match write {
+            Write::Put(fields) => Self::new(address, WriteBody::Put(fields)),
+            Write::Edits(edits) => Self::edit(address, edits),
+            Write::Upsert(edits) => Self { missing: Missing::Create, ..Self::edit(address, edits) },
+            Write::Diff(write) => Self { diff: true, ..Self::of_workflow((address, *write)) },
+            Write::Delete => Self::new(address, WriteBody::Delete),
+            Write::Revision(_) => unreachable!("only `resolve` turns a patch into a revision"),
+        }
     }
 
     /// Returns this write with [`DocumentWrite::diff`] set, if it is a list of edits. The nodes repeat their own edits,
@@ -152,8 +164,11 @@ fn step_bytes(step: &PatchOperation) -> usize {
 
 fn edit_bytes(edit: &Edit) -> usize {
     match edit {
-        Edit::Set { value, .. } | Edit::SetKey { value, .. } => text_bytes(value),
+        Edit::Set { value, .. } | Edit::SetKey { value, .. } | Edit::Add { value, .. } | Edit::Remove { value, .. } => {
+            text_bytes(value)
+        }
+        Edit::Siblings { values, .. } => values.iter().map(text_bytes).sum(),
         Edit::Splice { insert, .. } => insert.len(),
-        _ => 0,
+        Edit::Unset { .. } | Edit::UnsetKey { .. } | Edit::Incr { .. } | Edit::IncrKey { .. } => 0,
     }
 }

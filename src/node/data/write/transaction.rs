@@ -1,16 +1,14 @@
-//! [`Node::write`], its receipt, and the two shortcuts that build on it.
+//! [`Node::write`], its receipt, and the shortcuts that build on it.
 
 use folkmoot_core::document::Address;
-use folkmoot_core::document::draft::Drafts;
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
 
-use super::apply::Applied;
-use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError, WriteId};
+use super::apply::{Applied, Transaction};
+use super::{DocumentWrite, Durability, IfMatch, Missing, Origin, WriteBody, WriteError, WriteId};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::data::reserved::{check_plain, check_schema_change};
 use crate::{DecideError, Decided, SessionToken, Shown};
 
 /// The maximum number of attempts to change a document that other writers on this node keep changing.
@@ -34,15 +32,22 @@ pub struct Receipt {
 
 impl DataNode {
     /// See [`Node::write`].
-    pub(crate) async fn write(
+    pub(crate) fn write(
         &self,
         writes: Vec<DocumentWrite>,
         durability: Durability,
+    ) -> impl Future<Output = Result<Receipt, WriteError>> {
+        self.write_as(Origin::Client, writes, durability)
+    }
+
+    /// Checks and applies the writes as one transaction, and waits for `durability`.
+    pub(in crate::data) async fn write_as(
+        &self,
+        origin: Origin,
+        mut writes: Vec<DocumentWrite>,
+        durability: Durability,
     ) -> Result<Receipt, WriteError> {
-        for (index, write) in writes.iter().enumerate() {
-            check_plain(self, index, &write.address, (&write.body).into())?;
-            check_schema_change(self, index, &write.address, (&write.body).into())?;
-        }
+        self.check_request(origin, &writes)?;
         if durability == Durability::Quorum {
             let [write] = &writes[..] else {
                 return Err(DecideError::Invalid("a quorum decides about one document at a time".to_owned()).into());
@@ -51,7 +56,9 @@ impl DataNode {
             let decided = Box::pin(self.decide(&write.address, &write.decision()?)).await?;
             return Ok(decided_receipt(self, &decided));
         }
-        self.write_unchecked(writes, durability).await
+        writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(self.wall_ms())));
+        let applied = self.apply(Transaction::new(origin, writes, durability)).await?;
+        self.finish_write(applied, durability).await
     }
 
     /// Like [`Node::write`], for the edits of applications. They write only differences.
@@ -63,46 +70,32 @@ impl DataNode {
         self.write(writes.into_iter().map(DocumentWrite::of_upkeep).collect(), durability).await
     }
 
-    /// Like `DataNode::keep_up`, for the code that owns a built-in collection. It asks no quorum.
+    /// Like `DataNode::keep_up`, for the code that owns a built-in collection.
     pub(crate) async fn write_as_owner(
         &self,
         writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
-        self.write_unchecked(writes.into_iter().map(DocumentWrite::of_upkeep).collect(), durability).await
+        self.write_as(Origin::Owner, writes.into_iter().map(DocumentWrite::of_upkeep).collect(), durability).await
     }
 
-    async fn write_unchecked(
-        &self,
-        mut writes: Vec<DocumentWrite>,
-        durability: Durability,
-    ) -> Result<Receipt, WriteError> {
-        writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(self.wall_ms())));
-        let applied = self.apply(writes, durability).await?;
-        self.finish_write(applied, durability).await
-    }
-
-    /// Like `DataNode::write_as_owner`, for small writes that depend on the state. `plan` runs under the replica's lock,
-    /// so nothing changes until its writes are applied.
-    pub(crate) async fn write_planned<T, E: From<WriteError>>(
+    /// Like `DataNode::write_as_owner`, for small writes that depend on the state. `plan` runs under the replica's
+    /// lock, so nothing changes until its writes are applied.
+    pub(crate) async fn write_planned<E: From<WriteError>>(
         &self,
         durability: Durability,
-        plan: impl FnOnce(&Replica, Now) -> Result<(Vec<DocumentWrite>, T), E>,
-    ) -> Result<(T, Receipt), E> {
+        plan: impl FnOnce(&Replica, Now) -> Result<Vec<DocumentWrite>, E>,
+    ) -> Result<Receipt, E> {
         if durability == Durability::Quorum {
             let detail = "a quorum does not decide this write: choose the durability `replicas:N`".to_owned();
             return Err(WriteError::from(DecideError::Invalid(detail)).into());
         }
-        self.check_reserve()?;
-        let step = self.inner.with_replica(|replica, now| {
-            let (writes, planned) = plan(replica, now)?;
-            let mut writes: Vec<_> = writes.into_iter().map(DocumentWrite::of_upkeep).collect();
+        let applied = self.apply_now(Origin::Owner, durability, |replica, now| {
+            let mut writes = plan(replica, now)?;
             writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(now.wall_ms)));
-            self.refuse_if_full(&writes)?;
-            Ok::<_, E>((planned, self.apply_locked(replica, &writes, &Drafts::inline(), durability, now)?))
-        });
-        let (planned, applied) = step.map_err(WriteError::from)??;
-        Ok((planned, self.finish_write(applied, durability).await?))
+            Ok::<_, E>(writes)
+        })?;
+        Ok(self.finish_write(applied, durability).await?)
     }
 
     /// Waits until an applied transaction has reached `durability`.

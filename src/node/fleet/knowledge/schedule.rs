@@ -80,7 +80,7 @@ pub(super) fn is_up_to_date(node: &DataNode) -> bool {
 }
 
 pub(super) async fn until_ready(node: &DataNode) {
-    while !is_up_to_date(node) || node.check_writable().is_err() {
+    while !is_up_to_date(node) || node.check_node().is_err() || node.inner.shortage().is_some() {
         tokio::time::sleep(RETRY / 4).await;
     }
 }

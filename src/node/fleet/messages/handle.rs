@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use folkmoot_contract::Durability;
-use folkmoot_core::document::{Address, Write};
+use folkmoot_core::engine::Replica;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::messages::{
     Delivery, Inbox, KEPT_MAX, MessageError, OutgoingMessage, Page, Position, Recipient, plan_send, read_task,
@@ -19,7 +19,7 @@ use crate::data::watch::Open;
 use crate::fleet::agents::Agents;
 use crate::runtime::ring::WATCHES_MAX;
 use crate::runtime::watchers::Wants;
-use crate::{DataSources, DocumentWrite, Receipt, WatchError, WriteBody};
+use crate::{DataSources, DocumentWrite, Receipt, WatchError};
 
 /// Sends messages, and reads the inboxes of receivers.
 #[derive(Clone)]
@@ -78,16 +78,17 @@ impl Messages {
         if let Recipient::Group(name) = &outgoing.to {
             check_no_prefix(name)?;
         }
-        let written = self.node.write_planned(durability, |replica, now| {
+        let (mut sent_id, mut dropped) = (String::new(), Vec::<String>::new());
+        let plan = |replica: &Replica, now| {
             let sending = plan_send(replica, outgoing, KEPT_MAX, now)?;
-            let id = id.map_or(sending.id, str::to_owned);
+            (sent_id, dropped) = (id.map_or(sending.id, str::to_owned), sending.dropped);
             // The answer to a repeat must also report the drops. No id contains a line break.
-            self.node.remember_id(&sending.dropped.iter().fold(id.clone(), |text, id| text + "\n" + id));
-            writes.extend(sending.writes.into_iter().map(document_write));
-            Ok::<_, MessageError>((writes, (id, sending.dropped)))
-        });
-        let ((id, dropped), receipt) = written.await?;
-        Ok(Sent { id, dropped, receipt })
+            self.node.remember_id(&dropped.iter().fold(sent_id.clone(), |text, id| text + "\n" + id));
+            writes.extend(sending.writes.into_iter().map(DocumentWrite::of_workflow));
+            Ok::<_, MessageError>(writes)
+        };
+        let receipt = self.node.write_planned(durability, plan).await?;
+        Ok(Sent { id: sent_id, dropped, receipt })
     }
 
     /// Reads the next messages that neither `since` nor the stored acknowledgement covers. Changes nothing.
@@ -119,9 +120,9 @@ impl Messages {
         check_names(inbox)?;
         let written = self.node.write_planned(durability, |replica, _| {
             let write = inbox.plan_acknowledgement(replica, position)?;
-            Ok::<_, MessageError>((write.into_iter().map(document_write).collect(), ()))
+            Ok(write.into_iter().map(DocumentWrite::of_workflow).collect())
         });
-        Ok(written.await?.1)
+        written.await
     }
 
     /// Yields the messages after `since`, and then waits for new ones. The stream ends only if the node is broken.
@@ -180,11 +181,6 @@ fn check_no_prefix(name: &str) -> Result<(), MessageError> {
         Recipient::Group(_) => Err(MessageError::GroupPrefix(shortened(name))),
         _ => Ok(()),
     }
-}
-
-/// The plans of `folkmoot_fleet::messages` only put and delete.
-fn document_write((address, write): (Address, Write)) -> DocumentWrite {
-    DocumentWrite::new(address, if let Write::Put(fields) = write { WriteBody::Put(fields) } else { WriteBody::Delete })
 }
 
 impl From<WatchError> for MessageError {

@@ -1,0 +1,219 @@
+//! The checks of a local write, in the order in which they run. If one fails, nothing is written.
+//!
+//! | check | refuses a write if | exempt |
+//! |---|---|---|
+//! | `check_request` | its document is reserved, or it is an unusable definition | all but [`Origin::Client`] |
+//! | `check_node` | the node is stopping or locked out, or its disk has failed | |
+//! | `check_room` | the disk is full | deletions, and small essential writes |
+//! | `admit` | the store stays far behind | urgent writes, and those that cannot wait |
+//! | `check_vms` | it deletes a VM that runs | |
+//! | `check_step` | the node has begun to stop, or a repeat of the request came first | |
+//! | | it changes a frozen field | [`Origin::Upkeep`] |
+//!
+//! Then [`resolve`](crate::data::plan::resolve) checks the preconditions, and the engine checks its fences, the size
+//! and the memory budget. A [sweep](crate::data::sweep) only removes, so it needs only the checks of the node itself.
+
+use std::sync::atomic::Ordering;
+
+use folkmoot_core::document::collections::{self, Property};
+use folkmoot_core::engine::Replica;
+use folkmoot_fleet::vms::Vms;
+
+use super::apply::Transaction;
+use super::{DocumentWrite, WriteBody, WriteError};
+use crate::data::DataNode;
+use crate::data::plan::refuse_frozen;
+use crate::data::reserved::{check_plain, check_schema_change};
+
+/// The approximate size of a write in the log, without its values.
+const LOGGED_BYTES: usize = 64;
+/// A heartbeat or a renewal has at most this size.
+const URGENT_BYTES_MAX: usize = 2 << 10;
+/// The limit of an essential write on a full disk. The record of an idempotency key has the answer to a whole batch.
+const ESSENTIAL_BYTES_MAX: usize = 64 << 10;
+const LOCKED_OUT: &str = "this node has an old cluster key, so the key was rotated or the cluster was restored \
+                          without it. Its writes might never reach the cluster";
+
+/// Who makes a write. This decides from which checks the write is exempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A client, or the program that embeds the node.
+    Client,
+    /// The code that owns a built-in collection, and so may write its reserved documents. Also an import or a restore,
+    /// which checks each document as a whole before its first write.
+    Owner,
+    /// An owner that keeps the node's own records, or removes old documents. A frozen field does not stop it.
+    Upkeep,
+}
+
+impl DataNode {
+    /// Reads the replica, so the caller must not hold its lock.
+    pub(super) fn check_request(&self, origin: Origin, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+        if origin != Origin::Client {
+            return Ok(());
+        }
+        writes.iter().enumerate().try_for_each(|(index, write)| {
+            check_plain(self, index, &write.address, (&write.body).into())?;
+            check_schema_change(self, index, &write.address, (&write.body).into())
+        })
+    }
+
+    /// Fails if this node takes no writes at all: not even deletions and essential ones.
+    pub(crate) fn check_node(&self) -> Result<(), WriteError> {
+        self.check_not_stopping()?;
+        if self.inner.is_locked_out() {
+            return Err(WriteError::Fenced(LOCKED_OUT.to_owned()));
+        }
+        self.inner.memory.measure();
+        self.inner.storage_failure().map_or(Ok(()), |trouble| Err(WriteError::Storage(trouble)))
+    }
+
+    /// A limit must not block its remedy. So deletions and small essential writes may use the reserve of the disk.
+    pub(super) fn check_room(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+        let may_use_reserve = |write: &DocumentWrite| {
+            matches!(write.body, WriteBody::Delete)
+                || Property::Essential.holds_for(write.address.collection())
+                    && write.body.bytes() <= ESSENTIAL_BYTES_MAX
+        };
+        match self.inner.shortage() {
+            Some(trouble) if !writes.iter().all(may_use_reserve) => Err(WriteError::Storage(trouble)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the node and its disk, and then waits while the store is behind. Heartbeats, renewals and other small
+    /// writes to built-in collections never wait.
+    pub(super) async fn admit(&self, Transaction { writes, bytes, .. }: &Transaction) -> Result<(), WriteError> {
+        self.check_node()?;
+        self.check_room(writes)?;
+        self.inner.bottleneck.note_writer();
+        let bytes = bytes + writes.len() * LOGGED_BYTES;
+        let is_builtin = |write: &DocumentWrite| collections::find(write.address.collection()).is_some();
+        if bytes <= URGENT_BYTES_MAX && writes.iter().all(is_builtin) {
+            return Ok(());
+        }
+        self.inner.pressure.admit(bytes).await
+    }
+
+    /// Reads the replica, so the deletion of a VM is never planned under its lock.
+    pub(super) fn check_vms(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+        for (index, write) in writes.iter().enumerate().filter(|(_, write)| write.deletes_vm()) {
+            // A node that restarted or is cut off does not know the lease. The VM may still run.
+            let vm = Vms::on(self.clone()).get(write.address.id());
+            if let Some(host) = vm.ok().filter(|vm| vm.is_held()).and_then(|vm| vm.host) {
+                return Err(WriteError::Runs { index, address: write.address.clone(), host });
+            }
+        }
+        Ok(())
+    }
+
+    /// The checks that must run in the step that applies the writes.
+    pub(super) fn check_step(&self, replica: &Replica, transaction: &Transaction) -> Result<(), WriteError> {
+        let Transaction { writes, origin, .. } = transaction;
+        self.check_not_stopping()?;
+        self.keyed.as_ref().map_or(Ok(()), |keyed| keyed.check_new(self, replica, writes))?;
+        if *origin == Origin::Upkeep {
+            return Ok(());
+        }
+        writes.iter().enumerate().try_for_each(|(index, write)| refuse_frozen(replica, index, write, writes))
+    }
+
+    /// Must run again under the replica's lock. Otherwise a write could come after the last flush.
+    pub(in crate::data) fn check_not_stopping(&self) -> Result<(), WriteError> {
+        self.inner.supervisor.check()?;
+        let is_leaving = self.inner.leave_calls.load(Ordering::SeqCst) > 0;
+        if is_leaving || self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::pin::pin;
+
+    use folkmoot_core::document::{Address, Edit, Write};
+    use folkmoot_fleet::Host;
+    use futures::FutureExt;
+    use serde_json::{Map, Value as Json};
+
+    use super::*;
+    use crate::data::sweep::{Step, delete, sweep_step};
+    use crate::{Durability, Missing, Node};
+
+    fn address(name: &str) -> Address {
+        name.parse().unwrap()
+    }
+
+    fn fields(bytes: usize) -> Map<String, Json> {
+        Map::from_iter([("v".to_owned(), "x".repeat(bytes).into())])
+    }
+
+    fn put(name: &str, bytes: usize) -> Vec<DocumentWrite> {
+        vec![DocumentWrite::new(address(name), WriteBody::Put(fields(bytes)))]
+    }
+
+    fn exists(node: &Node, name: &str) -> bool {
+        node.read(&address(name)).unwrap().document.is_some()
+    }
+
+    #[track_caller]
+    fn assert_full<T: std::fmt::Debug>(written: Result<T, WriteError>) {
+        assert!(matches!(&written, Err(WriteError::Storage(trouble)) if trouble.is_full), "{written:?}");
+    }
+
+    #[tokio::test]
+    async fn a_large_write_is_refused_if_the_disk_fills_while_it_waits_for_its_turn() {
+        let node = Node::builder().start().await.unwrap();
+        let turn = node.data().state.drafting.turn(1 << 20, 0, false).await.unwrap();
+        let mut write = pin!(node.write(put("docs/a", 1 << 20), Durability::Memory));
+        assert!(write.as_mut().now_or_never().is_none());
+        node.data().inner.disk_is_full.store(true, Ordering::Relaxed);
+        drop(turn);
+        assert_full(write.await);
+        assert!(!exists(&node, "docs/a"));
+    }
+
+    #[tokio::test]
+    async fn a_full_disk_takes_from_a_workflow_only_deletions_and_small_essential_writes() {
+        let node = Node::builder().start().await.unwrap();
+        node.write(put("docs/old", 1), Durability::Memory).await.unwrap();
+        node.data().inner.disk_is_full.store(true, Ordering::Relaxed);
+        let write = |name: &str, write: Write| node.data().write_by(|_| vec![(address(name), write)]);
+        assert_full(write("docs/new", Write::Put(fields(1))));
+        assert_full(write("locks/large", Write::Put(fields(ESSENTIAL_BYTES_MAX))));
+        assert_eq!(write("locks/small", Write::Put(fields(1))), Ok(()));
+        assert_eq!(write("docs/old", Write::Delete), Ok(()));
+    }
+
+    #[tokio::test]
+    async fn the_elements_of_a_set_count_towards_the_size_of_a_write() {
+        let node = Node::builder().start().await.unwrap();
+        node.data().inner.disk_is_full.store(true, Ordering::Relaxed);
+        let add = |count: usize| {
+            let edits = (0..count).map(|n| Edit::add("set", format!("{n:0100}"))).collect();
+            let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address("locks/a"), edits) };
+            node.write(vec![write], Durability::Memory)
+        };
+        assert_full(add(ESSENTIAL_BYTES_MAX / 100).await);
+        add(1).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_sweep_removes_nothing_once_the_node_has_begun_to_leave() {
+        let node = Node::builder().start().await.unwrap();
+        node.write(put("docs/a", 1), Durability::Memory).await.unwrap();
+        let (leave_calls, selections) = (&node.data().inner.leave_calls, Cell::new(0));
+        let select = |_: &Replica, _| {
+            // The second selection runs under the write lock, so the sweep has passed `check_node`.
+            if selections.replace(selections.get() + 1) == 1 {
+                leave_calls.store(1, Ordering::SeqCst);
+            }
+            Step { selected: vec![address("docs/a")], next: None }
+        };
+        sweep_step(node.data(), select, delete);
+        assert_eq!((selections.get(), exists(&node, "docs/a")), (2, true));
+        leave_calls.store(0, Ordering::SeqCst);
+        sweep_step(node.data(), select, delete);
+        assert!(!exists(&node, "docs/a"));
+    }
+}
