@@ -9,7 +9,7 @@ with_consul := "source .ci/env && PATH=$CI_TOOLS/consul/bin:$PATH python3 -B"
 default:
     @just --list
 
-# Run the usual steps of CI, or the named ones: `just check clippy features rustdoc`.
+# Run the usual steps of CI, or the named ones: `just check format clippy`.
 check *steps:
     .ci/run {{steps}}
 
@@ -30,45 +30,13 @@ timed:
     cargo test --locked --release -p folkmoot-fleet --test knowledge -- --ignored --nocapture --test-threads 1
     {{it}} a_large_fleet_does_not_block_the_browser
 
-# Run the unit tests of the core. Takes seconds.
-core *words:
-    cargo test --locked -p folkmoot-core --lib {{words}}
-
-# Format the code.
-fmt:
-    cargo fmt --all
-
-# Start three nodes, cut one off, and heal the network.
-demo *args:
-    cargo run --release -- demo {{args}}
-
-# Start a local cluster whose connections you can cut. Ctrl-C stops it.
-cluster nodes="3":
-    cargo run --release -- cluster --nodes {{nodes}}
-
-# Measure the core and local clusters, and show the targets. `cargo bench` times the hot paths with criterion.
+# Run a benchmark: `just bench sustained`. `just bench --help` lists them. Needs an idle machine.
 bench *args:
     cargo run --profile dist --bin folkmoot-bench -- {{args}}
 
 # Measure the main figures, each beside its goal. Needs an idle machine.
 headline out="docs/internals":
     cargo run --profile dist --bin folkmoot-bench -- headline --out {{out}}
-
-# Compare with etcd, Redis and NATS, and check all targets (Debian: etcd-server, redis-server, nats-server).
-bench-peers out="docs/internals" *args:
-    cargo run --profile dist --bin folkmoot-bench -- peers --out {{out}} {{args}}
-
-# Plot the costs of up to 5 million cells, and of up to 1,000 simulated nodes. Needs 7 GB of memory.
-bench-growth out="docs/internals" *args:
-    cargo run --release --bin folkmoot-bench -- growth --out {{out}} {{args}}
-
-# Hold 80 % of the maximum rate of writes on three nodes, then overload them. Needs an idle machine.
-load *args:
-    cargo run --release --bin folkmoot-bench -- load --out target/load {{args}}
-
-# Run three real nodes for two hours, with partitions, crashes and clock steps.
-soak-nodes *args:
-    cargo run --release --bin folkmoot-bench -- soak --out target/soak {{args}}
 
 # Count the instructions and allocations of the hot paths, and store them as the baseline for CI. Needs valgrind.
 instructions-baseline:
@@ -78,10 +46,6 @@ instructions-baseline:
 sim *args:
     cargo run --release -- sim {{args}}
 
-# Run all scenarios with new seeds until one fails.
-soak *args:
-    cargo run --release -- sim run simulations --forever {{args}}
-
 # Plant each bug of src/core/engine/hooks.rs. The simulator must find it. Writes simulations/MUTANTS.md.
 mutants *args:
     cargo run --profile checked -- sim mutants --out simulations/MUTANTS.md {{args}}
@@ -90,42 +54,6 @@ mutants *args:
 merges programs="1000000" seed="1":
     FOLKMOOT_PROGRAMS={{programs}} FOLKMOOT_SEED={{seed}} \
         cargo test --locked --profile checked --test laws -- --ignored --nocapture
-
-# Simulate a thousand nodes in 19 regions. Takes up to an hour, and 24 GB of memory.
-scale:
-    cargo run --release -- sim run simulations/scale --seeds 1..1 --jobs 1 --figures
-
-# Test power cuts, full disks, and damaged stores and logs. Needs root.
-crash rounds="20":
-    export FOLKMOOT_CRASH_ROUNDS={{rounds}} FOLKMOOT_KILL_ROUNDS={{rounds}}; {{it}} storage::
-
-# Let a new node join this many MiB of documents. The default needs 10 GB of memory and 40 GB of disk.
-large-join mib="3072":
-    FOLKMOOT_JOIN_MIB={{mib}} cargo test --release --test it -- --ignored --nocapture without_a_second_copy
-
-# Compare a new cluster with one that has seen many starts. Then simulate 100,000 starts, and the return of an old disk.
-ageing starts="100000":
-    FOLKMOOT_STARTS={{starts}} cargo test --release --locked --test it -- --ignored --nocapture ageing::the_costs
-    cargo run --release -- sim run simulations/scale/hundred-thousand-starts.toml
-
-# Run a nightly job on three hosts, with kills, pauses and partitions. No night may run twice.
-nights count="100" seed="1":
-    export FOLKMOOT_NIGHTS={{count}} FOLKMOOT_SEED={{seed}}; {{it}} jobs::nights
-
-# Run a real qemu on three hosts, with kills, pauses, cuts and migrations. It must never run twice. Needs root.
-qemu faults="50" seed="1":
-    export FOLKMOOT_FAULTS={{faults}} FOLKMOOT_SEED={{seed}}; {{it}} jobs::qemu
-
-# Test checkpoints in S3 against moto, an imitation of S3. Needs `just install`.
-s3:
-    .ci/run s3
-
-# Lose all hosts under load, and restore them from a directory and from S3. Prints the losses. Needs `just install`.
-total-losses rounds="20":
-    #!/usr/bin/env bash
-    source .ci/env
-    FOLKMOOT_LOSSES={{rounds}} cargo test --release -p folkmoot --features s3 --test it -- \
-        --include-ignored --nocapture --test-threads 1 total_losses
 
 # Run scenarios with real processes. Most of them drop packets, which needs root.
 lab *args:
@@ -138,10 +66,6 @@ lab *args:
 trial traces out="target/trial" *args:
     cargo run --release --bin folkmoot-bench -- trial --workers {{traces}}/openb_nodes.csv \
         --tasks {{traces}}/openb_pods.csv --out {{out}} {{args}}
-
-# Join a cluster over a link of 128 kbit/s that breaks every minute. Needs root, and about ten minutes.
-thin kilobytes="5000":
-    FOLKMOOT_THIN_KB={{kilobytes}} cargo test --release --test it -- --ignored --nocapture a_join_over_a_thin_link
 
 # Fuzz a decoder: message, conversation, store, page, scenario or body. Needs a C++ compiler for libFuzzer. The flags are
 # the ones of cargo-fuzz, which needs a nightly toolchain.
@@ -159,81 +83,12 @@ fuzz-api venv="target/schemathesis":
     cargo build --locked --profile checked
     {{venv}}/bin/python tests/fuzz/api.py "${CARGO_TARGET_DIR:-target}/checked/folkmoot"
 
-# Test all three clients under random faults. Needs `just install`.
-clients faults="1000" seed="1":
-    export FOLKMOOT_FAULTS={{faults}} FOLKMOOT_SEED={{seed}}; {{it}} conformance::all_clients
-
-# Make a million increments with one token, while answers get lost and the node restarts.
-increments count="1000000" sessions="32":
-    cargo build --locked --release
-    export FOLKMOOT_PROGRAM="${CARGO_TARGET_DIR:-$PWD/target}/release/folkmoot" \
-        FOLKMOOT_INCREMENTS={{count}} FOLKMOOT_SESSIONS={{sessions}}; {{it}} repeats::one_token
-
-# Compare the Python package with SQLite (`agent`), or also with redis-py (`client`). Needs `just install`.
-bench-python script="agent":
-    cargo build --locked --release
-    source .ci/env && FOLKMOOT_PROGRAM="${CARGO_TARGET_DIR:-target}/release/folkmoot" PYTHONPATH=clients/python \
-        python3 benches/python_{{script}}.py
-
-# Test the store and the checkpointer for LangGraph. Needs `just install`.
-langgraph:
-    {{it}} langgraph
-
-# Test the dashboard in a browser. Needs `just install`.
-dashboard:
-    {{it}} server::dashboard::
-
-# Save a picture of each page of the dashboard, in light and dark, wide and narrow. Needs `just install`.
-screenshots folder="target/screenshots":
-    cargo build --locked --profile checked
-    node tests/dashboard/screenshots.js "${CARGO_TARGET_DIR:-target}/checked/folkmoot" {{folder}}
-
-# Check that no alert fires in a simulated day of normal operation.
-alerts duration="24h" seed="1":
-    FOLKMOOT_QUIET_FOR={{duration}} FOLKMOOT_QUIET_SEED={{seed}} \
-        cargo test --locked --profile checked --lib no_alert_fires_in_normal_operation -- --nocapture
-
 # Install real proxies, monitors and Consul, and test service discovery with them. Needs root and micromamba.
 discovery: (install "debian" "servers" "python" "consul")
     cargo build --locked --profile checked
     {{with_consul}} tests/discovery/clients.py target/checked/folkmoot
     {{with_consul}} tests/discovery/compare.py target/checked/folkmoot
     {{with_consul}} tests/discovery/proxies.py target/checked/folkmoot haproxy nginx http_sd traefik consul_sd
-
-# Test discovery in a large cluster, and measure it beside Consul. Needs micromamba and dnsperf.
-bench-discovery nodes="40" instances="10000": (install "debian" "consul")
-    cargo build --locked --release
-    {{with_consul}} tests/discovery/members.py target/release/folkmoot {{nodes}}
-    {{with_consul}} tests/discovery/speed.py target/release/folkmoot {{instances}}
-
-# Test the rules for Prometheus. Needs `just install`.
-prometheus:
-    source .ci/env && promtool test rules packaging/monitoring/prometheus-rules.test.yml
-
-# Test the MCP server with the official client, and compare it with the reference memory server. Needs `just install`.
-mcp:
-    export FOLKMOOT_LONG=1; {{it}} server::mcp::
-
-# Run the example that embeds two nodes.
-embed:
-    cargo run --release --example embed
-
-# Check the licences and known vulnerabilities of all dependencies. Needs `just install`.
-deny:
-    .ci/run dependencies
-
-# Build the manual into target/manual. Needs `just install`.
-manual:
-    .ci/run manual
-
-# Build the documentation of the library, and run its examples.
-doc:
-    cargo doc --locked --workspace --no-deps --document-private-items
-    cargo test --locked --doc
-
-# Let porcupine-rs check the locks and quorum fields of a scenario on real processes. Needs root.
-linearizable scenario="simulations/chaos/voters-change.toml" seed="1":
-    export FOLKMOOT_SCENARIO={{scenario}} FOLKMOOT_SEED={{seed}}; {{it}} linearizability
 
 # Upgrade a working cluster host by host, from the version of this commit. The default is 0.3.0.
 upgrade commit="47bd2562":
@@ -260,6 +115,6 @@ package-test:
     packaging/test
 
 # Before a release: everything of `just check`, and the tests that it leaves out.
-release-check: check s3 timed fuzz-api merges
-    .ci/run clippy features rustdoc readme quic
+release-check: check timed fuzz-api merges
+    .ci/run features rustdoc readme quic s3
     cargo run --locked --profile checked -- sim mutants

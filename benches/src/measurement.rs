@@ -39,7 +39,6 @@ impl Measurement {
 
     pub fn with_target(self, target: Target) -> Self {
         let (target, of_target) = match target {
-            Target::None => return self,
             Target::AtMost(target) => (format!("≤ {target}"), self.value / target),
             Target::AtLeast(target) => (format!("≥ {target}"), target / self.value),
         };
@@ -50,7 +49,6 @@ impl Measurement {
 /// The target of the design, in the unit of the figure.
 #[derive(Debug, Clone, Copy)]
 pub enum Target {
-    None,
     AtMost(f64),
     AtLeast(f64),
 }

@@ -2,25 +2,18 @@
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use clap::Args;
-use folkmoot_lab::cluster::directory;
-use folkmoot_lab::processes::{log_tail, program, spawn, until_signal};
+use folkmoot_lab::processes::until_signal;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, many};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::json;
-use tokio::process::Command;
 
 use crate::command::profile;
 use crate::page::Page;
 use crate::scratch::Scratch;
-
-/// The slowest part simulates 1,000 nodes. It takes a few minutes.
-const PART_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
@@ -69,26 +62,6 @@ impl Run {
             self.failures.borrow_mut().push(failure);
         };
         result.map_err(record).ok()
-    }
-
-    /// Runs `folkmoot-bench part` in a new process. So the part does not reuse memory that other parts have freed, and
-    /// its crash does not end the run.
-    pub async fn part<T: DeserializeOwned>(&self, part: &str, size: usize) -> Option<T> {
-        let measure = async {
-            let (dir, _) = directory(Some(self.dir().join(format!("{part}-{size}"))))?;
-            let (mut command, log) = (Command::new(program()?), dir.join("part.log"));
-            command.args(["part", part, &size.to_string()]).arg(&dir).stdout(Stdio::piped());
-            let ended = tokio::time::timeout(PART_TIMEOUT, spawn(command, "FOLKMOOT_", &log)?.wait_with_output()).await;
-            let failed = |cause: String| Error::Failed(format!("{cause}. The end of its log:\n{}", log_tail(&log)));
-            let result = match ended {
-                Ok(Ok(ended)) => serde_json::from_slice(&ended.stdout).map_err(|_| failed(ended.status.to_string())),
-                Ok(Err(error)) => Err(failed(error.to_string())),
-                Err(_) => Err(failed(format!("no result within {} s", PART_TIMEOUT.as_secs()))),
-            };
-            let _ = std::fs::remove_dir_all(&dir);
-            result
-        };
-        self.keep(&format!("{part} ({size})"), measure.await)
     }
 
     /// Runs `work` until it is done, or until a signal comes.

@@ -12,24 +12,17 @@ pub struct Row {
     pub value: Option<f64>,
     pub unit: &'static str,
     pub target: String,
-    /// `None` if the figure or its reference was not measured.
+    /// `None` if the figure was not measured.
     #[serde(rename = "met")]
     pub is_reached: Option<bool>,
 }
 
 pub fn row(operation: &'static str, value: Option<f64>, unit: &'static str, target: Target) -> Row {
     let (target, is_reached) = match target {
-        Target::None => (String::from("unknown"), None),
         Target::AtMost(limit) => (format!("≤ {} {unit}", short(limit)), value.map(|value| value <= limit)),
         Target::AtLeast(limit) => (format!("≥ {} {unit}", short(limit)), value.map(|value| value >= limit)),
     };
     Row { operation, value, unit, target, is_reached }
-}
-
-impl Row {
-    pub fn relative_to(self, reference: &str) -> Self {
-        Self { target: format!("{} ({reference})", self.target), ..self }
-    }
 }
 
 pub fn write(page: &mut Page, rows: &[Row]) {

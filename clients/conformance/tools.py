@@ -11,7 +11,7 @@ Adapter = tuple[list[str], dict[str, str]]
 
 
 def python(scratch: Path) -> Adapter:
-    """Also runs the unit tests of the package. `just langgraph` runs the test files that mention `langgraph`."""
+    """Also runs the unit tests of the package. A separate test runs the files that mention `langgraph`."""
     paths = str(HERE.parent / "python")
     tests = sorted(test for test in HERE.parent.glob("python/tests/test_*.py") if b"langgraph" not in test.read_bytes())
     pytest = [sys.executable, "-B", "-m", "pytest", "--quiet", "-p", "no:cacheprovider", *map(str, tests)]

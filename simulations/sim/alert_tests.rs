@@ -308,7 +308,7 @@ fn a_fence_fires_until_it_is_lifted() {
     cluster.expect_over(25, &["fenced"]);
 }
 
-/// `just alerts` runs 24 hours.
+/// `FOLKMOOT_QUIET_FOR=24h` runs a whole day.
 #[test]
 fn no_alert_fires_in_normal_operation() {
     let setting = |name: &str, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());

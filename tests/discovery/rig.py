@@ -162,11 +162,11 @@ class Node(Agent):
 class Consul(Agent):
     """A server with Consul's recommended timing for production."""
 
-    def __init__(self, name, servers=1, join=None):
+    def __init__(self, name):
         super().__init__(name)
         settings = {
-            "node_name": name, "data_dir": f"consul-{name}", "server": True, "bootstrap_expect": servers,
-            "bind_addr": "127.0.0.1", "retry_join": [f"127.0.0.1:{join.peer}"] if join else [], "log_level": "warn",
+            "node_name": name, "data_dir": f"consul-{name}", "server": True, "bootstrap_expect": 1,
+            "bind_addr": "127.0.0.1", "log_level": "warn",
             "ports": {"http": self.http, "dns": self.dns, "serf_lan": self.peer, "serf_wan": -1, "server": free_port()},
             "domain": "folkmoot", "disable_update_check": True, "performance": {"raft_multiplier": 1},
         }

@@ -9,7 +9,6 @@ use folkmoot_terminal::exit::Error;
 
 use super::command::Sizes;
 use crate::run::Run;
-use crate::sustained::creator;
 use crate::systems::Servers;
 use crate::writes::{BATCH_LEN, Protocol, Request};
 
@@ -17,7 +16,7 @@ const BATCH_CLIENTS: usize = 8;
 
 pub async fn batched_writes(run: &Run, sizes: Sizes) -> Result<f64, Error> {
     let servers = Servers::start(Protocol::Folkmoot, 1, run.dir()).await?;
-    let mut client = creator(&servers);
+    let mut client = servers.creator();
     client.request = Request::Batch;
     let (times, took) = client.load(BATCH_CLIENTS, sizes.length).await?;
     servers.kill().await;

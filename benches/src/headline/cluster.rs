@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::command::Sizes;
 use crate::measurement::median;
-use crate::sustained::metric;
+use crate::systems::metric;
 
 const BATCH_LEN: usize = 250;
 const RESOLVERS: usize = 64;

@@ -79,7 +79,7 @@ async fn measure(run: &Run, sizes: Sizes, rows: &mut Vec<Row>) {
     run.say("one node…");
     let cached = run.keep("the cached reads", alone::cached_reads(run, sizes).await);
     let batched = run.keep("the batches", alone::batched_writes(run, sizes).await);
-    let metrics = run.keep("the metrics", crate::metrics::share(sizes.documents as u64, sizes.length / 2).await);
+    let metrics = run.keep("the metrics", crate::metrics::share(run, sizes.documents as u64, sizes.length / 2).await);
     rows.extend([
         row("conflicts detected", detected, "/s", AtLeast(10_000.0)),
         row("conflicts resolved", resolved, "/s", AtLeast(1_000.0)),

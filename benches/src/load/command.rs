@@ -67,7 +67,7 @@ const READ_P99_MS_MAX: f64 = 100.0;
 const CREATE_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Parses a number of minutes, which may have a fraction.
-pub fn minutes(text: &str) -> Result<Duration, String> {
+fn minutes(text: &str) -> Result<Duration, String> {
     let minutes = text.parse::<f64>().ok().filter(|minutes| (0.01..=100_000.0).contains(minutes));
     minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)).ok_or("use a number from 0.01 to 100000".to_owned())
 }
@@ -78,7 +78,7 @@ pub async fn load(args: &LoadArgs, output: Output) -> Result<(), Error> {
     let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     let report = until_signal(async {
-        let nodes = Nodes::start(&args.nodes, Vec::new()).await?;
+        let nodes = Nodes::start(&args.nodes).await?;
         output.say(format!("the first node serves {}", nodes.clients[0].api()));
         let sampler = Sampler::new(&args.nodes.out, args.minutes)?;
         let address = |api: &str| api.trim_start_matches("http://").trim_end_matches('/').to_owned();

@@ -1,11 +1,10 @@
-//! Long runs of three node processes: `folkmoot-bench load` and `folkmoot-bench soak`. `docs/internals/load.md` defines
-//! their criteria.
+//! `folkmoot-bench load`: three node processes under a high load, and under an overload. `docs/internals/load.md`
+//! defines the criteria.
 //!
 //! | | |
 //! |---|---|
-//! | `command` | the phases of `load`. Start reading here |
-//! | `generator`, `wire` | its requests |
-//! | `soak` | `soak`: a light load with faults |
+//! | `command` | the phases. Start reading here |
+//! | `generator`, `wire` | the requests |
 //! | `nodes` | the processes |
 //! | `latency`, `sampler` | measurements, their plots, and the check that they level off |
 //! | `ledger` | the check that no acknowledged write is lost |
@@ -18,8 +17,6 @@ mod ledger;
 mod nodes;
 mod report;
 mod sampler;
-mod soak;
 mod wire;
 
 pub use command::{LoadArgs, load};
-pub use soak::{SoakArgs, soak};

@@ -40,14 +40,13 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Waits until all nodes are voters and have the same state. `flags` are passed to `folkmoot run`.
-    pub async fn start(args: &NodesArgs, flags: Vec<String>) -> Result<Self, Error> {
+    /// Waits until all nodes are voters and have the same state.
+    pub async fn start(args: &NodesArgs) -> Result<Self, Error> {
         let (out, _) = directory(Some(args.out.clone()))?;
         let data = Scratch::new(args.dir.clone())?;
         let plan = Plan {
             names: (0..NODES).map(node_name).collect(),
             dir: data.path().to_owned(),
-            flags,
             program: args.program.clone(),
             ..Plan::default()
         };

@@ -23,12 +23,6 @@ impl Criterion {
     pub fn new(name: impl Into<String>, held: bool, found: impl Into<String>) -> Self {
         Self { name: name.into(), held, found: found.into() }
     }
-
-    /// Holds if something was checked, and there is no violation.
-    pub fn without(name: &str, violations: &[String], checked: u64, what: &str) -> Self {
-        let first = violations.first().map(|first| format!("; {} wrong, first: {first}", violations.len()));
-        Self::new(name, checked > 0 && violations.is_empty(), format!("{checked} {what}{}", first.unwrap_or_default()))
-    }
 }
 
 #[derive(Debug, Serialize)]

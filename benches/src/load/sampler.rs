@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::latency::Recent;
 use super::nodes::{NODES, Nodes};
 use super::report::{Criterion, JSON_FILE, TEXT_FILE, cannot_write};
-use crate::measurement::{Measurement, median, round};
+use crate::measurement::{median, round};
 use crate::plot::{Axis, Lines};
 
 /// A measured quantity. `key` names it in the samples, and names its plot.
@@ -31,16 +31,14 @@ pub struct Measure {
 }
 
 pub const MEMORY: Measure = Measure { key: "memory", title: "Memory without mapped files", unit: "MB" };
-pub const DISK: Measure = Measure { key: "disk", title: "Size of the data directory", unit: "MB" };
-pub const DESCRIPTORS: Measure = Measure { key: "descriptors", title: "Open file descriptors", unit: "descriptors" };
+const DISK: Measure = Measure { key: "disk", title: "Size of the data directory", unit: "MB" };
 pub const LOG: Measure = Measure { key: "log", title: "Size of the write-ahead log", unit: "MB" };
 pub const LAG: Measure = Measure { key: "lag", title: "Ops that a node has not reported as durable", unit: "ops" };
 pub const P50: Measure = Measure { key: "p50", title: "Median latency", unit: "ms" };
-pub const P99: Measure = Measure { key: "p99", title: "99th percentile of the latency", unit: "ms" };
-const DISK_PARTS: Measure = Measure { key: "disk-parts", title: "Directories of the first node", unit: "MB" };
+const P99: Measure = Measure { key: "p99", title: "99th percentile of the latency", unit: "ms" };
 const RATE: Measure = Measure { key: "rate", title: "Finished operations", unit: "per second" };
 const CPU: Measure = Measure { key: "cpu", title: "Processor time", unit: "% of one core" };
-const MEASURES: [Measure; 10] = [MEMORY, DISK, DISK_PARTS, DESCRIPTORS, LOG, LAG, P50, P99, RATE, CPU];
+const MEASURES: [Measure; 8] = [MEMORY, DISK, LOG, LAG, P50, P99, RATE, CPU];
 
 pub const CURVE_FILE: &str = "latency-by-load.svg";
 
@@ -142,14 +140,9 @@ impl Sampler {
         }
         sample.set(CPU, "clients", self.cpu_percent(std::process::id(), seconds));
         for (node, pid) in (0..NODES).filter_map(|node| Some((node, nodes.pid(node)?))) {
-            let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|open| open.count() as f64);
-            sample.set(DESCRIPTORS, &node_name(node), descriptors);
             sample.set(MEMORY, &node_name(node), allocated_bytes(pid).map(|bytes| bytes as f64 / 1e6));
             sample.set(DISK, &node_name(node), Some(disk_bytes(&nodes.driver.data_dir(node)) as f64 / 1e6));
             sample.set(CPU, &node_name(node), self.cpu_percent(pid, seconds));
-        }
-        for part in ["store", "history", "checkpoints"] {
-            sample.set(DISK_PARTS, part, Some(disk_bytes(&nodes.driver.data_dir(0).join(part)) as f64 / 1e6));
         }
         let pages = join_all(nodes.clients.iter().map(|client| timeout(ANSWER_TIMEOUT, client.get("/metrics")))).await;
         for (node, page) in pages.into_iter().enumerate() {
@@ -187,15 +180,6 @@ impl Sampler {
         });
         let drawn = tokio::task::spawn_blocking(move || plots.iter().try_for_each(|(plot, path)| plot.write(path)));
         drawn.await.map_err(|error| Error::Failed(format!("cannot draw the plots: {error}")))?
-    }
-
-    /// The mean processor time of each process.
-    pub fn cpu_figures(&self) -> impl Iterator<Item = Measurement> + use<> {
-        series(&self.samples.iter().collect::<Vec<_>>(), CPU).into_iter().map(|(name, points)| {
-            let mean = points.iter().map(|point| point.1).sum::<f64>() / points.len() as f64;
-            let figure = Measurement::once(format!("processor time of {name}"), mean, CPU.unit);
-            Measurement { samples: points.len() as u64, ..figure }
-        })
     }
 
     /// Evaluates whether a measure levels off during a phase. `noise` is the allowance for noise, in the measure's

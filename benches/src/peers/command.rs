@@ -1,4 +1,4 @@
-//! Runs all comparisons and all measurements of targets, one after the other.
+//! Runs all comparisons, one after the other.
 
 use clap::Args;
 use folkmoot_terminal::exit::Error;
@@ -8,21 +8,19 @@ use futures::future::join_all;
 use super::comparisons::{Comparison, LOCKS, PROPAGATION, READS, REPLICATED_WRITES, WRITES};
 use super::report::Report;
 use super::rounds::{self, Sizes};
-use super::targets::{self, Alone};
 use crate::page::Page;
 use crate::run::{Run, RunArgs};
 use crate::systems::{Servers, version};
 use crate::writes::Protocol;
 
-/// Compare Folkmoot with etcd, Redis and NATS, and check every performance target.
+/// Compare Folkmoot with etcd, Redis and NATS.
 ///
 /// Measures writes, reads, locks, watches and memory. The systems take turns, and get their requests from the same
 /// client. Each figure is shown with the promise that the system makes for it. A system that is not installed is left
-/// out (Debian: etcd-server, redis-server, nats-server). The last table shows which targets Folkmoot meets. The command
-/// writes peers.md and its plots. It takes about three minutes, and needs a quiet machine.
+/// out (Debian: etcd-server, redis-server, nats-server). The command writes peers.md and its plots. It takes about two
+/// minutes, and needs a quiet machine.
 ///
-/// A missed target does not change the exit code. Stop the command with Ctrl-C: after `kill -9`, the servers of the
-/// other systems keep running.
+/// Stop the command with Ctrl-C: after `kill -9`, the servers of the other systems keep running.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -41,15 +39,14 @@ pub async fn peers(args: &PeersArgs, output: Output) -> Result<(), Error> {
     let mut page = Page::new(&args.run.out, "peers", "Folkmoot, etcd, Redis and NATS")?;
     let run = Run::new(&args.run, output)?;
     let sizes = if run.tiny { Sizes::TINY } else { Sizes::FULL };
-    let (mut report, mut alone) = (Report { sizes, ..Report::default() }, Alone::default());
-    run.measure(measure(&run, &mut report, &mut alone)).await;
-    report.targets = targets::rows(&report, &alone);
+    let mut report = Report { sizes, ..Report::default() };
+    run.measure(measure(&run, &mut report)).await;
     run.introduce(&mut page, "peers");
     run.keep("the plots", report.write(&mut page));
     run.finish(&page, &report)
 }
 
-async fn measure(run: &Run, report: &mut Report, alone: &mut Alone) {
+async fn measure(run: &Run, report: &mut Report) {
     let mut systems = Vec::new();
     for system in Protocol::ALL {
         match version(system).await {
@@ -71,5 +68,4 @@ async fn measure(run: &Run, report: &mut Report, alone: &mut Alone) {
         join_all(running.into_iter().map(Servers::kill)).await;
     }
     report.memory = rounds::memory(run, &systems, report.sizes).await;
-    alone.measure(run).await;
 }

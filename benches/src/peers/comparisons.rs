@@ -75,8 +75,7 @@ pub const LOCKS: Comparison = Comparison {
     id: "locks",
     title: "Locks on three nodes",
     about: "Each request acquires a lock that was never used. In etcd, Redis and NATS, it creates a key if the key is \
-            absent. The locks in etcd share a lease that already exists. `folkmoot-bench locks` also measures \
-            renewals, and locks that were used before.",
+            absent. The locks in etcd share a lease that already exists.",
     clients: Some(16),
     entries: &[
         entry(Folkmoot, Lock, "Folkmoot, synced", "one holder; synced on two nodes; lease and fencing token"),

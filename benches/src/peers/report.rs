@@ -6,7 +6,6 @@ use serde::Serialize;
 use super::rounds::{Compared, Memory, Row, Sizes};
 use crate::page::Page;
 use crate::plot::{Bar, Bars, short};
-use crate::targets;
 
 const CAVEATS: [&str; 3] = [
     "**etcd gets its requests through gRPC,** on one connection, as from its usual clients. Only the comparison of \
@@ -26,7 +25,6 @@ pub struct Report {
     pub left_out: Vec<String>,
     pub comparisons: Vec<Compared>,
     pub memory: Vec<Memory>,
-    pub targets: Vec<targets::Row>,
 }
 
 impl Report {
@@ -51,7 +49,6 @@ impl Report {
         if !self.memory.is_empty() {
             self.write_memory(page)?;
         }
-        self.write_targets(page);
         Ok(())
     }
 
@@ -84,18 +81,6 @@ impl Report {
         let mut bars: Vec<Bar> = self.memory.iter().map(|it| bar(it, "idle", it.idle_bytes)).collect();
         bars.extend(self.memory.iter().filter_map(|it| Some(bar(it, &filled, it.filled_bytes?))));
         page.bars("memory", &Bars { title: "Memory of one node (less is better)", unit: "MB", bars })
-    }
-
-    fn write_targets(&self, page: &mut Page) {
-        page.heading("The targets of Folkmoot");
-        page.paragraph(
-            "The nodes use the default store, sled. Each of the million documents has one field. The writes on five \
-             nodes have the durability `memory`. The time until a write is visible starts at its answer, and includes \
-             one read over HTTP at each other node. The bytes include heartbeats. The partition lasts 20 s, and each \
-             side writes 10,000 documents. The restart reads cached files. The partition and the restart were measured \
-             once. The memory of a document is the growth of the process.",
-        );
-        targets::write(page, &self.targets);
     }
 }
 

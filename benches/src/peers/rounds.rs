@@ -9,10 +9,11 @@ use futures::future::join_all;
 use serde::Serialize;
 
 use super::comparisons::{Comparison, Entry};
+use crate::measurement::median;
 use crate::run::Run;
 use crate::sync;
 use crate::systems::Servers;
-use crate::writes::{KEYS, Protocol, Rounds, Server, Speed};
+use crate::writes::{KEYS, Protocol, Server};
 
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct Sizes {
@@ -111,6 +112,38 @@ pub async fn compare(run: &Run, comparison: &'static Comparison, running: &[Serv
     };
     let rows = players.iter().enumerate().filter(|(_, player)| !player.has_failed).map(row).collect();
     Compared { comparison, id: comparison.id, sync_ms: percentile_ms(&rounds.appends, 50), rows }
+}
+
+/// The measurements of all rounds.
+#[derive(Debug, Default)]
+struct Rounds {
+    appends: Vec<Duration>,
+    /// Each entry starts with the index of its server.
+    speeds: Vec<(usize, Speed)>,
+}
+
+impl Rounds {
+    fn add(&mut self, server: usize, clients: usize, times: &[Duration], took: Duration) {
+        let per_s = times.len() as f64 / took.as_secs_f64();
+        let (p50_ms, p99_ms) = (percentile_ms(times, 50), percentile_ms(times, 99));
+        self.speeds.push((server, Speed { clients, per_s, p50_ms, p99_ms }));
+    }
+
+    fn median(&self, server: usize, clients: usize) -> Speed {
+        let of = |field: fn(&Speed) -> f64| {
+            let rounds = self.speeds.iter().filter(|(index, speed)| (*index, speed.clients) == (server, clients));
+            median(rounds.map(|(_, speed)| field(speed)).collect())
+        };
+        Speed { clients, per_s: of(|s| s.per_s), p50_ms: of(|s| s.p50_ms), p99_ms: of(|s| s.p99_ms) }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Serialize)]
+pub struct Speed {
+    clients: usize,
+    pub per_s: f64,
+    pub p50_ms: f64,
+    pub p99_ms: f64,
 }
 
 /// A system that takes part in a comparison.

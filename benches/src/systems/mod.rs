@@ -4,8 +4,7 @@
 
 mod etcd;
 mod nats;
-pub mod nginx;
 mod redis;
 mod servers;
 
-pub use servers::{Servers, version};
+pub use servers::{FIRST_KEY, Servers, metric, version};

@@ -15,6 +15,8 @@ use super::{etcd, nats, redis};
 use crate::writes::{Protocol, Server};
 
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The keys of [`Servers::creator`] count from this number, so they all have the same length.
+pub const FIRST_KEY: u64 = 1_000_000_000;
 
 /// One node, or a cluster. The processes are killed when this value is dropped.
 #[derive(Debug)]
@@ -64,7 +66,14 @@ impl Servers {
 
     /// A client that writes to the leader.
     pub fn client(&self) -> Server {
-        Server::new(self.system.name(), self.system, &self.addresses[0])
+        Server::new(self.system, &self.addresses[0])
+    }
+
+    /// Like [`Self::client`], but it never writes a key twice.
+    pub fn creator(&self) -> Server {
+        let mut client = self.client();
+        (client.keys, client.written) = (u64::MAX, FIRST_KEY);
+        client
     }
 
     /// A client of each node. Empty if the system is not Folkmoot.
@@ -72,7 +81,7 @@ impl Servers {
         self.nodes.iter().flat_map(Driver::clients).collect()
     }
 
-    pub fn process_ids(&self) -> Result<Vec<u32>, Error> {
+    fn process_ids(&self) -> Result<Vec<u32>, Error> {
         let nodes = self.nodes.iter().flat_map(Driver::nodes).map(|node| node.pid);
         self.children.iter().map(Child::id).chain(nodes).collect::<Option<_>>().ok_or_else(|| self.ended())
     }
@@ -116,6 +125,14 @@ pub async fn version(system: Protocol) -> Result<String, String> {
     let text = String::from_utf8_lossy(&output.stdout);
     let version = text.split_once(before).and_then(|(_, rest)| rest.split_whitespace().next());
     version.map(str::to_owned).ok_or_else(|| left_out(format!("`{program} --version` prints no version")))
+}
+
+/// The value of a metric without labels.
+pub async fn metric(node: &Client, name: &str) -> Result<f64, Error> {
+    let page = node.get("/metrics").await?;
+    let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
+    let value = String::from_utf8_lossy(&page.body).lines().find_map(value);
+    value.ok_or_else(|| Error::Failed(format!("the node has no metric {name}: measure a newer program")))
 }
 
 /// Finds free ports. All ports stay bound until the last one is found, so they are all different. They lie below those

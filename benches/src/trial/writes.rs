@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use folkmoot_client::Terms;
 use folkmoot_core::document::{Address, Edit, Write};
@@ -16,7 +17,6 @@ use tokio::sync::Mutex;
 use super::fault::{Roles, name};
 use super::fleet::Fleet;
 use super::journal::{Journal, Oracle};
-use crate::replay::lane_of;
 
 const BATCH_WRITES_MAX: usize = 500;
 
@@ -123,6 +123,12 @@ impl Writes {
             Some(first) => Err(Error::Oracle(format!("on {}, {first} ({} documents differ)", name(host), wrong.len()))),
         }
     }
+}
+
+fn lane_of(address: &Address, lanes: usize) -> usize {
+    let mut hasher = DefaultHasher::new();
+    address.hash(&mut hasher);
+    (hasher.finish() % lanes as u64) as usize
 }
 
 fn apply(fields: &mut Fields, edit: Edit) {

@@ -37,7 +37,7 @@ impl Etcd {
                 let range = Range { key: key.into(), serializable: request == Request::LocalRead };
                 self.call::<Found>("http://etcd/etcdserverpb.KV/Range", range).await?.count == 1
             }
-            Request::Patch | Request::Batch => return Err(io::ErrorKind::Unsupported.into()),
+            Request::Batch => return Err(io::ErrorKind::Unsupported.into()),
             Request::Lock => {
                 let compare = Compare { target: CREATE, key: format!("l{n}"), create_revision: 0 };
                 let put = Put { key: compare.key.clone(), value: "bench".into(), lease: ETCD_LEASE };

@@ -24,7 +24,6 @@ const FILL_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Clone)]
 pub struct Server {
-    pub name: String,
     pub protocol: Protocol,
     /// The number of writes so far. It selects the next key, and makes each value new.
     pub written: u64,
@@ -40,19 +39,10 @@ pub struct Server {
 }
 
 impl Server {
-    pub fn new(name: &str, protocol: Protocol, url: &str) -> Self {
+    pub fn new(protocol: Protocol, url: &str) -> Self {
         let address = url.trim_start_matches("http://").trim_end_matches('/').to_owned();
         let request = Request::Write;
-        Self {
-            name: name.to_owned(),
-            protocol,
-            written: 0,
-            request,
-            keys: KEYS,
-            rate: None,
-            written_max: u64::MAX,
-            address,
-        }
+        Self { protocol, written: 0, request, keys: KEYS, rate: None, written_max: u64::MAX, address }
     }
 
     /// Writes each of `keys` keys once.
@@ -68,7 +58,9 @@ impl Server {
         self.written = filler.written;
         match written as u64 == keys {
             true => Ok(()),
-            false => Err(Error::Failed(format!("{} wrote only {written} of {keys} keys in time", self.name))),
+            false => {
+                Err(Error::Failed(format!("{} wrote only {written} of {keys} keys in time", self.protocol.name())))
+            }
         }
     }
 
@@ -82,7 +74,7 @@ impl Server {
         });
         let result = thread.await.unwrap_or_else(|error| Err(io::Error::other(error)));
         let (times, took) =
-            result.map_err(|error| Error::Failed(format!("a request to {} failed: {error}", self.name)))?;
+            result.map_err(|error| Error::Failed(format!("a request to {} failed: {error}", self.protocol.name())))?;
         self.written += times.len() as u64;
         Ok((times, took))
     }

@@ -27,8 +27,6 @@ pub enum Request {
     LocalRead,
     /// Acquires a lock that was never used.
     Lock,
-    /// A merge patch of an existing document. Only Folkmoot has it.
-    Patch,
     /// Writes [`BATCH_LEN`] documents at once. Only Folkmoot has it.
     Batch,
 }
@@ -67,10 +65,6 @@ impl Request {
                 write!(out, "POST /v1/locks/l{n}")?;
                 write!(body, r#"{{"holder":"bench","lease_ms":{}}}"#, LEASE_S * 1_000)
             }
-            Self::Patch => {
-                write!(out, "PATCH /v1/docs/bench/{key}")?;
-                write!(body, r#"{{"v":"{value}"}}"#)
-            }
             Self::Batch => {
                 write!(out, "POST /v1/batch")?;
                 for n in 0..BATCH_LEN {
@@ -96,7 +90,7 @@ impl Request {
             }
             Self::Read | Self::LocalRead => write!(out, "*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len())?,
             Self::Lock => write!(out, "SET l{n} bench NX EX {LEASE_S}\r\n")?,
-            Self::Patch | Self::Batch => return Err(io::ErrorKind::Unsupported.into()),
+            Self::Batch => return Err(io::ErrorKind::Unsupported.into()),
         }
         if matches!(self, Self::ReplicatedWrite | Self::Lock) { write!(out, "WAIT 1 0\r\n") } else { Ok(()) }
     }
@@ -112,7 +106,7 @@ impl Request {
                 let len = IF_ABSENT.len();
                 write!(out, "HPUB $KV.bench.l{n} in.{inbox} {len} {}\r\n{IF_ABSENT}bench\r\n", len + "bench".len())
             }
-            Self::Patch | Self::Batch => Err(io::ErrorKind::Unsupported.into()),
+            Self::Batch => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 

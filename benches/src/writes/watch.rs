@@ -21,7 +21,8 @@ impl Server {
         let (server, others) = (self.clone(), others.to_vec());
         let thread = tokio::task::spawn_blocking(move || server.write_and_watch(&others, length));
         let result = thread.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-        let (times, took) = result.map_err(|error| Error::Failed(format!("cannot watch {}: {error}", self.name)))?;
+        let (times, took) =
+            result.map_err(|error| Error::Failed(format!("cannot watch {}: {error}", self.protocol.name())))?;
         self.written += times.len() as u64;
         Ok((times, took))
     }

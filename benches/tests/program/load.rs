@@ -1,5 +1,4 @@
-//! The tiny forms of `load` and `soak`. They are too short to evaluate speed or growth. `just load` and
-//! `just soak-nodes` run the long forms.
+//! The tiny form of `load`. It is too short to evaluate speed or growth.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -13,7 +12,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::harness::{LIMIT, RUNNING, program, run};
+use crate::harness::{LIMIT, RUNNING, program};
 
 /// Returns whether a criterion of the saved report held, and what the run found.
 fn criterion(out: &Path, name: &str) -> (bool, String) {
@@ -52,29 +51,4 @@ async fn the_load_test_finds_exactly_the_one_write_that_was_taken_away() {
     for file in ["memory.svg", "latency-by-load.svg", "samples.jsonl", "node-1.log"] {
         assert!(std::fs::metadata(out.join(file)).unwrap().len() > 0, "{file}");
     }
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_tiny_soak_loses_nothing_in_a_partition_a_crash_and_a_clock_step() {
-    let dir = tempfile::tempdir().unwrap();
-    let out = dir.path().join("out");
-    let earlier = out.join("latency-by-load.svg");
-    std::fs::create_dir(&out).and_then(|()| std::fs::write(&earlier, "")).unwrap();
-    let ended = run(&["soak", "--minutes=0.06", "--fault-every=0.02", "--out", out.to_str().unwrap()], &[]).await;
-    assert!(matches!(ended.code, Some(0 | 9)) && ended.stderr.contains("fault 3 of 3: clock step"), "{ended:?}");
-    for name in [
-        "the nodes become equal",
-        "no acknowledged write is lost",
-        "each grant of the lock has a higher token",
-        "each task is done, and not claimed again",
-        "each message comes once",
-        "each watch ends with the documents of its node",
-        "each running node reads and writes documents",
-        "no alert fires without its fault",
-    ] {
-        let (held, found) = criterion(&out, name);
-        assert!(held, "{name}: {found}");
-    }
-    assert!(!earlier.exists(), "a plot of an earlier run is left");
 }

@@ -2,9 +2,6 @@
 
 mod harness;
 mod load;
-#[path = "../../../tests/it/lab/openb.rs"]
-mod openb;
 mod pages;
-mod replay;
-mod tables;
+mod sustained;
 mod trial;

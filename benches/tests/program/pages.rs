@@ -28,7 +28,7 @@ fn page(dir: &Path, name: &str, plots: usize) -> String {
 
 #[tokio::test]
 #[ignore = "needs `etcd` and `nats-server`"]
-async fn the_comparison_measures_every_target_and_names_a_broken_peer() {
+async fn the_comparison_measures_every_system_and_names_a_broken_peer() {
     let dir = tempfile::tempdir().unwrap();
     // This program hides the real Redis.
     let broken = dir.path().join("redis-server");
@@ -45,8 +45,6 @@ async fn the_comparison_measures_every_target_and_names_a_broken_peer() {
         let rows = list(&comparison["rows"]);
         assert!(rows.len() >= systems && rows.iter().all(|row| row["one"]["p50_ms"].as_f64() > Some(0.0)), "{rows:?}");
     }
-    let targets = list(&results["targets"]);
-    assert_eq!(targets.iter().filter(|row| row["value"].is_number()).count(), 14, "{targets:?}");
     assert!(page(dir.path(), "peers", 10).contains("Redis is left out: `redis-server --version` prints no version"));
 }
 
@@ -72,15 +70,4 @@ async fn the_headline_has_a_figure_for_each_goal() {
     let rows = bench("headline", dir.path(), &[]).await.json()["results"].take();
     assert_eq!(rows.as_array().unwrap().iter().filter(|row| row["value"].is_number()).count(), 15, "{rows}");
     assert!(page(dir.path(), "headline", 0).contains("| a vote | "));
-}
-
-#[tokio::test]
-async fn the_growth_of_costs_is_plotted() {
-    let dir = tempfile::tempdir().unwrap();
-    let results = bench("growth", dir.path(), &[]).await.json()["results"].take();
-    let grows = |list: &str, figure: &str| {
-        results[list][0][figure].as_f64().unwrap() < results[list][1][figure].as_f64().unwrap()
-    };
-    assert!(grows("cells", "reported_bytes") && grows("nodes", "messages_per_write"), "{results}");
-    assert!(page(dir.path(), "growth", 9).contains("| 3 nodes | 5 nodes |"));
 }

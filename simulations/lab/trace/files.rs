@@ -4,11 +4,10 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use folkmoot_core::document::{self, Address};
 use folkmoot_sim::workload::Recording;
 use folkmoot_terminal::exit::Error;
 
-use super::plan::{Plan, Write};
+use super::plan::{self, Writes};
 use super::rows;
 
 /// The files of a trace.
@@ -23,21 +22,16 @@ pub struct TraceFiles {
 }
 
 impl TraceFiles {
-    pub fn plan(&self) -> Result<Plan, Error> {
-        let name = |path: &Path| path.display().to_string();
-        let workers = rows::workers(&name(&self.workers), open(&self.workers)?)?;
-        Ok(Plan::new(workers, rows::tasks(&name(&self.tasks), open(&self.tasks)?)?))
-    }
-
     /// Converts the trace to writes for simulated clients. Each step is one transaction.
     pub fn recording(workers: PathBuf, tasks: PathBuf) -> Result<Recording, Error> {
         Ok(Recording(Self { workers, tasks }.steps()?.into()))
     }
 
     /// The writes of each event, in the order of the trace.
-    pub fn steps(&self) -> Result<Vec<Vec<(Address, document::Write)>>, Error> {
-        let step = |writes: Vec<Write>| writes.into_iter().map(|write| (write.address, write.write)).collect();
-        Ok(self.plan()?.steps.into_iter().map(step).collect())
+    pub fn steps(&self) -> Result<Vec<Writes>, Error> {
+        let name = |path: &Path| path.display().to_string();
+        let workers = rows::workers(&name(&self.workers), open(&self.workers)?)?;
+        Ok(plan::steps(workers, &rows::tasks(&name(&self.tasks), open(&self.tasks)?)?))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A recorded trace of a production cluster, as writes. The simulator and the benchmarks send them to their nodes.
+//! A recorded trace of a production cluster, as writes. The simulator and the trial send them to their nodes.
 //!
 //! `files` opens the files, and `rows` parses them. `plan` assigns tasks to workers, and turns the events into writes.
 
@@ -7,5 +7,3 @@ mod plan;
 mod rows;
 
 pub use files::TraceFiles;
-pub use plan::{Counts, Plan, Write};
-pub use rows::{Task, Worker};

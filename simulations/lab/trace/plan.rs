@@ -3,50 +3,14 @@
 //! A task goes to the first worker, by id, that has enough free CPU, memory and GPU capacity. A share of a GPU is never
 //! split across several GPUs.
 
-use folkmoot_core::document;
-use folkmoot_core::document::{Address, Edit};
+use folkmoot_core::document::{Address, Edit, Write};
 use serde_json::{Value, json};
 
 use super::rows::{Task, Worker};
 use crate::documents::{address, put};
 
-/// A trace and its writes.
-#[derive(Debug, Clone)]
-pub struct Plan {
-    /// The workers, sorted by id.
-    pub workers: Vec<Worker>,
-    pub tasks: Vec<Task>,
-    /// The first steps create the workers. The events of the tasks follow in time order. Each step is one transaction.
-    pub steps: Vec<Vec<Write>>,
-    pub counts: Counts,
-}
-
-/// A write to one document. The same writer (a `Lane`) sends all writes of a document, so they keep their planned
-/// order.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Write {
-    pub address: Address,
-    /// A put, or edits.
-    pub write: document::Write,
-    /// The number of steps that this write adds to the progress bar. Only the first write of a step counts.
-    pub steps: u64,
-    /// The number of increments of a worker's counters in this write.
-    pub counted: u64,
-}
-
-/// The counts of a trace. At the end, every node must have the same counts.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Counts {
-    pub workers: u64,
-    pub tasks: u64,
-    /// Tasks with a scheduling time; some may be unplaceable.
-    pub scheduled: u64,
-    pub never_scheduled: u64,
-    pub deleted: u64,
-    pub unplaceable: u64,
-    /// Tasks that ran and were deleted.
-    pub finished: u64,
-}
+/// The writes of one transaction.
+pub type Writes = Vec<(Address, Write)>;
 
 /// The free capacity of a worker.
 struct Free {
@@ -58,39 +22,31 @@ struct Free {
 
 const GPU_WHOLE_MILLI: u64 = 1_000;
 
-impl Plan {
-    pub fn new(mut workers: Vec<Worker>, tasks: Vec<Task>) -> Self {
-        workers.sort_by(|a, b| a.id.cmp(&b.id));
-        let mut free: Vec<Free> = workers.iter().map(Free::whole).collect();
-        // The worker and the GPUs that each task has.
-        let mut held: Vec<Option<(usize, Vec<usize>)>> = vec![None; tasks.len()];
-        let mut counts = Counts { workers: workers.len() as u64, tasks: tasks.len() as u64, ..Counts::default() };
-        let mut steps: Vec<Vec<Write>> = workers.iter().map(|worker| vec![Write::worker(worker)]).collect();
-        for (at, step, index) in in_time_order(&tasks) {
-            let (task, held) = (&tasks[index], &mut held[index]);
-            steps.push(match step {
-                Step::Create => vec![Write::task(task)],
-                Step::Schedule => {
-                    counts.scheduled += 1;
-                    *held = free.iter_mut().enumerate().find_map(|(worker, free)| Some((worker, free.take(task)?)));
-                    let worker = held.as_ref().map(|(worker, _)| &workers[*worker]);
-                    counts.unplaceable += u64::from(worker.is_none());
-                    scheduled(task, worker, at)
+/// The first steps create the workers. The events of the tasks follow in time order.
+pub fn steps(mut workers: Vec<Worker>, tasks: &[Task]) -> Vec<Writes> {
+    workers.sort_by(|a, b| a.id.cmp(&b.id));
+    let mut free: Vec<Free> = workers.iter().map(Free::whole).collect();
+    // The worker and the GPUs that each task has.
+    let mut held: Vec<Option<(usize, Vec<usize>)>> = vec![None; tasks.len()];
+    let mut steps: Vec<Writes> = workers.iter().map(|worker| vec![put_worker(worker)]).collect();
+    for (at, step, index) in in_time_order(tasks) {
+        let (task, held) = (&tasks[index], &mut held[index]);
+        steps.push(match step {
+            Step::Create => vec![put_task(task)],
+            Step::Schedule => {
+                *held = free.iter_mut().enumerate().find_map(|(worker, free)| Some((worker, free.take(task)?)));
+                scheduled(task, held.as_ref().map(|(worker, _)| &workers[*worker]), at)
+            }
+            Step::EndEarlier | Step::EndAtOnce => {
+                let held = held.take();
+                if let Some((worker, gpus)) = &held {
+                    free[*worker].release(task, gpus);
                 }
-                Step::EndEarlier | Step::EndAtOnce => {
-                    counts.deleted += 1;
-                    let held = held.take();
-                    if let Some((worker, gpus)) = &held {
-                        counts.finished += 1;
-                        free[*worker].release(task, gpus);
-                    }
-                    deleted(task, held.map(|(worker, _)| &workers[worker]), at)
-                }
-            });
-        }
-        counts.never_scheduled = counts.tasks - counts.scheduled;
-        Self { workers, tasks, steps, counts }
+                deleted(task, held.map(|(worker, _)| &workers[worker]), at)
+            }
+        });
     }
+    steps
 }
 
 /// The order of changes at one instant. If a task starts and ends at the same instant, its start comes first.
@@ -148,42 +104,32 @@ impl Free {
     }
 }
 
-impl Write {
-    fn new((address, write): (Address, document::Write)) -> Self {
-        Self { address, write, steps: 1, counted: 0 }
+fn put_worker(worker: &Worker) -> (Address, Write) {
+    let Worker { id, cpu_milli, memory_mib, gpus, gpu_model } = worker;
+    let mut fields = json!({ "cpu_milli": cpu_milli, "memory_mib": memory_mib, "gpus": gpus });
+    if let Some(model) = gpu_model {
+        fields["gpu_model"] = json!(model);
     }
+    put(&format!("workers/{id}"), fields)
+}
 
-    pub fn edits(document: &str, edits: Vec<Edit>) -> Self {
-        Self::new((address(document), document::Write::Upsert(edits)))
+fn put_task(task: &Task) -> (Address, Write) {
+    let mut fields = json!({
+        "state": "pending",
+        "cpu_milli": task.cpu_milli,
+        "memory_mib": task.memory_mib,
+        "gpus": task.gpus,
+        "gpu_milli": task.gpu_milli,
+        "created_at": task.created,
+    });
+    if let Some(qos) = &task.qos {
+        fields["qos"] = json!(qos);
     }
-
-    fn worker(worker: &Worker) -> Self {
-        let Worker { id, cpu_milli, memory_mib, gpus, gpu_model } = worker;
-        let mut fields = json!({ "cpu_milli": cpu_milli, "memory_mib": memory_mib, "gpus": gpus });
-        if let Some(model) = gpu_model {
-            fields["gpu_model"] = json!(model);
-        }
-        Self::new(put(&format!("workers/{id}"), fields))
-    }
-
-    fn task(task: &Task) -> Self {
-        let mut fields = json!({
-            "state": "pending",
-            "cpu_milli": task.cpu_milli,
-            "memory_mib": task.memory_mib,
-            "gpus": task.gpus,
-            "gpu_milli": task.gpu_milli,
-            "created_at": task.created,
-        });
-        if let Some(qos) = &task.qos {
-            fields["qos"] = json!(qos);
-        }
-        Self::new(put(&format!("pods/{}", task.id), fields))
-    }
+    put(&format!("pods/{}", task.id), fields)
 }
 
 /// The writes that schedule a task. `worker` is `None` if no worker has enough free capacity.
-fn scheduled(task: &Task, worker: Option<&Worker>, at: u64) -> Vec<Write> {
+fn scheduled(task: &Task, worker: Option<&Worker>, at: u64) -> Writes {
     let Some(worker) = worker else {
         return vec![set(task, vec![("state", json!("unplaceable")), ("scheduled_at", json!(at))])];
     };
@@ -192,23 +138,23 @@ fn scheduled(task: &Task, worker: Option<&Worker>, at: u64) -> Vec<Write> {
 }
 
 /// The writes that mark a task as deleted. `worker` is `None` if the task never ran.
-fn deleted(task: &Task, worker: Option<&Worker>, at: u64) -> Vec<Write> {
+fn deleted(task: &Task, worker: Option<&Worker>, at: u64) -> Writes {
     let mut fields = vec![("state", json!("deleted")), ("deleted_at", json!(at))];
     fields.extend(task.phase.iter().map(|phase| ("phase", json!(phase))));
     let end = |worker| count(worker, "tasks_finished", task, |field, value| Edit::Remove { field, value });
     std::iter::once(set(task, fields)).chain(worker.map(end)).collect()
 }
 
-fn set(task: &Task, fields: Vec<(&str, Value)>) -> Write {
+fn set(task: &Task, fields: Vec<(&str, Value)>) -> (Address, Write) {
     let set = |(field, value): (&str, Value)| Edit::Set { field: field.to_owned(), value };
-    Write::edits(&format!("pods/{}", task.id), fields.into_iter().map(set).collect())
+    (address(&format!("pods/{}", task.id)), Write::Upsert(fields.into_iter().map(set).collect()))
 }
 
 /// Increments a counter of the worker, and changes its set of running tasks.
-fn count(worker: &Worker, counter: &str, task: &Task, change: fn(String, Value) -> Edit) -> Write {
+fn count(worker: &Worker, counter: &str, task: &Task, change: fn(String, Value) -> Edit) -> (Address, Write) {
     let count = Edit::Incr { field: counter.to_owned(), by: 1 };
     let edits = vec![count, change("running_tasks".to_owned(), json!(task.id))];
-    Write { steps: 0, counted: 1, ..Write::edits(&format!("workers/{}", worker.id), edits) }
+    (address(&format!("workers/{}", worker.id)), Write::Upsert(edits))
 }
 
 #[cfg(test)]
@@ -228,86 +174,79 @@ mod tests {
     }
 
     /// Describes a step: the task, its new state, and its worker, if any.
-    fn words(step: &[Write]) -> String {
-        let state = match &step[0].write {
-            document::Write::Put(fields) => &fields["state"],
-            document::Write::Upsert(edits) => match &edits[0] {
+    fn words(step: &Writes) -> String {
+        let state = match &step[0].1 {
+            Write::Put(fields) => &fields["state"],
+            Write::Upsert(edits) => match &edits[0] {
                 Edit::Set { value, .. } => value,
                 edit => panic!("{edit:?}"),
             },
             write => panic!("{write:?}"),
         };
-        let worker = step.get(1).map(|write| format!(" {}", write.address.id()));
-        format!("{} {}{}", step[0].address.id(), state.as_str().unwrap(), worker.unwrap_or_default())
+        let worker = step.get(1).map(|(address, _)| format!(" {}", address.id()));
+        format!("{} {}{}", step[0].0.id(), state.as_str().unwrap(), worker.unwrap_or_default())
     }
 
     /// Plans the tasks, and checks the last steps.
-    fn check<const N: usize>(workers: Vec<Worker>, tasks: Vec<Task>, expected: [&str; N]) -> Counts {
-        let plan = Plan::new(workers, tasks);
-        let steps: Vec<String> = plan.steps[plan.workers.len()..].iter().map(|step| words(step)).collect();
-        assert_eq!(steps[steps.len() - N..], expected);
-        plan.counts
+    fn check<const N: usize>(workers: Vec<Worker>, tasks: &[Task], expected: [&str; N]) {
+        let steps = steps(workers, tasks);
+        assert_eq!(steps[steps.len() - N..].iter().map(words).collect::<Vec<_>>(), expected);
     }
 
     #[test]
     fn a_task_goes_to_the_first_worker_in_id_order_that_has_room() {
-        let tasks = vec![task("a", 600, 0, Some(1), None), task("b", 600, 0, Some(2), None)];
-        check(vec![worker("w2", 1_000, 0), worker("w1", 1_000, 0)], tasks, ["a running w1", "b running w2"]);
+        let tasks = [task("a", 600, 0, Some(1), None), task("b", 600, 0, Some(2), None)];
+        check(vec![worker("w2", 1_000, 0), worker("w1", 1_000, 0)], &tasks, ["a running w1", "b running w2"]);
     }
 
     #[test]
     fn a_task_without_room_is_unplaceable_and_a_deletion_frees_room() {
-        let tasks = vec![
+        let tasks = [
             task("a", 800, 0, Some(1), Some(5)),
             task("b", 800, 0, Some(2), Some(9)),
             task("c", 800, 0, Some(5), None),
         ];
         let expected = ["a running w", "b unplaceable", "a deleted w", "c running w", "b deleted"];
-        let counts = check(vec![worker("w", 1_000, 0)], tasks, expected);
-        assert_eq!((counts.scheduled, counts.unplaceable, counts.deleted, counts.finished), (3, 1, 2, 1));
+        check(vec![worker("w", 1_000, 0)], &tasks, expected);
     }
 
     #[test]
     fn a_task_that_ends_when_it_starts_still_starts_first() {
-        let tasks = vec![task("a", 1, 3, Some(3), Some(3))];
-        check(vec![worker("w", 1_000, 0)], tasks, ["a pending", "a running w", "a deleted w"]);
+        let tasks = [task("a", 1, 3, Some(3), Some(3))];
+        check(vec![worker("w", 1_000, 0)], &tasks, ["a pending", "a running w", "a deleted w"]);
     }
 
     #[test]
     fn an_unscheduled_task_uses_no_capacity() {
-        let tasks = vec![task("a", 10, 0, None, Some(4)), task("b", 10, 0, None, None)];
-        let counts = check(vec![worker("w", 10, 0)], tasks, ["b pending", "a deleted"]);
-        assert_eq!((counts.never_scheduled, counts.deleted, counts.finished), (2, 1, 0));
+        let tasks = [task("a", 10, 0, None, Some(4)), task("b", 10, 0, None, None)];
+        check(vec![worker("w", 10, 0)], &tasks, ["b pending", "a deleted"]);
     }
 
     #[test]
     fn a_share_of_a_gpu_comes_from_one_gpu() {
-        let tasks = ["a", "b", "c"].into_iter().zip(1..).map(|(id, at)| on_gpus(id, 1, 600, at, None)).collect();
+        let tasks = [("a", 1), ("b", 2), ("c", 3)].map(|(id, at)| on_gpus(id, 1, 600, at, None));
         // Task c needs 600 thousandths of one GPU, but each of the two GPUs has only 400 left.
-        check(vec![worker("w", 1_000, 2)], tasks, ["a running w", "b running w", "c unplaceable"]);
+        check(vec![worker("w", 1_000, 2)], &tasks, ["a running w", "b running w", "c unplaceable"]);
     }
 
     #[test]
     fn whole_gpus_are_taken_together_and_given_back() {
         let two = |id: &str, at, end| on_gpus(id, 2, 1_000, at, end);
-        let tasks = vec![two("a", 1, Some(3)), two("b", 2, None), two("c", 4, None)];
+        let tasks = [two("a", 1, Some(3)), two("b", 2, None), two("c", 4, None)];
         let expected = ["a running w", "b unplaceable", "a deleted w", "c running w"];
-        check(vec![worker("w", 1_000, 3)], tasks, expected);
+        check(vec![worker("w", 1_000, 3)], &tasks, expected);
     }
 
     #[test]
     fn a_worker_counts_each_task_that_starts_or_ends() {
-        let steps = Plan::new(vec![worker("w", 1, 0)], vec![task("t", 1, 0, Some(1), Some(2))]).steps;
-        let summary = |write: &Write| (write.address.to_string(), write.steps, write.counted);
-        let summary: Vec<_> = steps.iter().flatten().map(summary).collect();
-        let (task, counted) = (("pods/t".to_owned(), 1, 0), ("workers/w".to_owned(), 0, 1));
-        let described = ("workers/w".to_owned(), 1, 0);
-        assert_eq!(summary, [described, task.clone(), task.clone(), counted.clone(), task, counted]);
+        let steps = steps(vec![worker("w", 1, 0)], &[task("t", 1, 0, Some(1), Some(2))]);
+        let documents: Vec<_> = steps.iter().flatten().map(|(address, _)| address.to_string()).collect();
+        assert_eq!(documents, ["workers/w", "pods/t", "pods/t", "workers/w", "pods/t", "workers/w"]);
         let edits = |counter: &str, change| vec![Edit::Incr { field: counter.into(), by: 1 }, change];
         let (field, value) = (String::from("running_tasks"), json!("t"));
         let started = edits("tasks_started", Edit::Add { field: field.clone(), value: value.clone() });
         let finished = edits("tasks_finished", Edit::Remove { field, value });
-        assert_eq!(steps[2][1].write, document::Write::Upsert(started));
-        assert_eq!(steps[3][1].write, document::Write::Upsert(finished));
+        assert_eq!(steps[2][1].1, Write::Upsert(started));
+        assert_eq!(steps[3][1].1, Write::Upsert(finished));
     }
 }

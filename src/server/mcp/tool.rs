@@ -1,7 +1,7 @@
 //! The list of tools.
 //!
 //! A tool is an `async fn` with a struct of arguments. The doc comments of that struct are the tool's description. An
-//! agent reads all descriptions in every conversation, so keep them short: `just mcp` allows 4,000 tokens in total.
+//! agent reads all descriptions in every conversation, so keep them short: a test allows 4,000 tokens in total.
 
 use std::sync::LazyLock;
 

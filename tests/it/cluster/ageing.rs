@@ -1,4 +1,4 @@
-//! Real nodes in a cluster that has seen many starts. `just ageing` measures one with 100,000.
+//! Real nodes in a cluster that has seen many starts. The last test measures one with 100,000.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Two hosts with a link of 128 kbit/s. This needs root. `just thin` runs the test with 5 MB.
+//! Two hosts with a link of 128 kbit/s. This needs root. `FOLKMOOT_THIN_KB=5000` runs the test with 5 MB.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -83,7 +83,7 @@ async fn a_new_node_whose_budget_is_too_small_says_so_and_pauses() {
     stays(Duration::from_secs(1), async || assert_eq!(pulls().await, so_far)).await;
 }
 
-/// `just large-join` runs this with 3 GiB.
+/// `FOLKMOOT_JOIN_MIB=3072` runs this with 3 GiB.
 #[tokio::test]
 #[ignore = "needs a release build, and minutes"]
 async fn a_new_node_joins_without_a_second_copy_of_the_state() {

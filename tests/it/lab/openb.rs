@@ -1,28 +1,14 @@
-//! Traces in the format of openb. The tests of `folkmoot-bench` use this file too.
+//! Traces in the format of openb.
 
 use std::path::{Path, PathBuf};
 
-/// The numbers in the generated trace, counted while it is written.
-#[derive(Debug, Default, PartialEq)]
-pub struct Trace {
-    pub workers: u64,
-    pub tasks: u64,
-    pub never_scheduled: u64,
-    pub unplaceable: u64,
-    pub deleted: u64,
-    /// Tasks that were placed, and deleted later.
-    pub finished: u64,
-}
-
 /// 24 workers and 300 tasks in the columns of the openb traces. The workers have room for all tasks except the giant
 /// ones. One file starts with a byte order mark.
-pub fn generate(dir: &Path) -> (PathBuf, PathBuf, Trace) {
-    let mut trace = Trace::default();
+fn generate(dir: &Path) -> (PathBuf, PathBuf) {
     let mut workers = String::from("\u{feff}sn,cpu_milli,memory_mib,gpu,model\n");
     for n in 0..24 {
         let (gpus, model) = if n % 3 == 0 { (4, "V100") } else { (0, "") };
         workers.push_str(&format!("w-{n:02},64000,262144,{gpus},{model}\n"));
-        trace.workers += 1;
     }
     let mut tasks = String::from(
         "name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec,qos,pod_phase,creation_time,deletion_time,scheduled_time\n",
@@ -40,16 +26,11 @@ pub fn generate(dir: &Path) -> (PathBuf, PathBuf, Trace) {
             text(deleted),
             text(scheduled)
         ));
-        trace.tasks += 1;
-        trace.never_scheduled += u64::from(scheduled.is_none());
-        trace.unplaceable += u64::from(scheduled.is_some() && giant);
-        trace.deleted += u64::from(deleted.is_some());
-        trace.finished += u64::from(scheduled.is_some() && !giant && deleted.is_some());
     }
     let paths = (dir.join("workers.csv"), dir.join("tasks.csv"));
     std::fs::write(&paths.0, workers).unwrap();
     std::fs::write(&paths.1, tasks).unwrap();
-    (paths.0, paths.1, trace)
+    paths
 }
 
 /// The workers and the tasks of the openb trace, or else of a generated one.
@@ -58,8 +39,7 @@ pub fn files(scratch: &Path) -> (PathBuf, PathBuf) {
         Some(dir) => (dir.join("openb_nodes.csv"), dir.join("openb_pods.csv")),
         None => {
             eprintln!("a generated trace, since FOLKMOOT_TRACES does not name the folder of the openb traces");
-            let (workers, tasks, _) = generate(scratch);
-            (workers, tasks)
+            generate(scratch)
         }
     }
 }

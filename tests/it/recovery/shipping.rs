@@ -1,6 +1,6 @@
 //! The changes between checkpoints reach the destination, and a restore takes them.
 //!
-//! `just total-losses` runs the total losses at their full size, and prints how much was lost.
+//! `FOLKMOOT_LOSSES=20` runs the total losses at their full size. They print how much was lost.
 
 use std::cell::RefCell;
 use std::fs;

@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::harness::{Cluster, Http, Launch, until};
 use crate::storage::durability::Workload;
 
-/// The number of power cuts for each store, before the last one, which hits a receiver. `just crash` makes more.
+/// The number of power cuts for each store, before the last one, which hits a receiver.
 fn rounds() -> usize {
     std::env::var("FOLKMOOT_CRASH_ROUNDS").ok().map_or(4, |text| text.parse().expect("FOLKMOOT_CRASH_ROUNDS"))
 }
