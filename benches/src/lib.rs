@@ -8,7 +8,7 @@
 //! | `load` | three nodes under a high load, and under an overload |
 //! | `trial` | a large fleet for an hour, with a production trace and faults |
 //!
-//! `systems` starts Folkmoot and the systems that it is compared with, and `writes` sends them the same requests. `run`
+//! `systems` starts Folkmoot and the systems that it is compared with, and `client` sends them the same requests. `run`
 //! lets a long command go on after one of its parts has failed. The results become a table of `measurement`s, or a
 //! `page` with `plot`s.
 //!
@@ -17,21 +17,18 @@
 
 #[path = "../../src/allocator.rs"]
 pub mod allocator;
+mod client;
 mod command;
 mod headline;
 mod load;
 mod measurement;
-mod metrics;
 mod page;
 mod peers;
 mod plot;
 mod run;
 mod scratch;
 mod sustained;
-mod sync;
 mod systems;
-mod targets;
 mod trial;
-mod writes;
 
 pub use crate::command::main;

@@ -12,11 +12,11 @@ use folkmoot_terminal::output::{Block, Output};
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::client::Protocol;
 use crate::command::profile;
 use crate::measurement::{Measurement, Target, table};
 use crate::scratch::Scratch;
 use crate::systems::{FIRST_KEY, Servers, metric, version};
-use crate::writes::Protocol;
 
 const CLIENTS: usize = 64;
 

@@ -8,9 +8,9 @@ use folkmoot_node::Node;
 use folkmoot_terminal::exit::Error;
 
 use super::command::Sizes;
+use crate::client::{BATCH_LEN, Protocol, Request};
 use crate::run::Run;
 use crate::systems::Servers;
-use crate::writes::{BATCH_LEN, Protocol, Request};
 
 const BATCH_CLIENTS: usize = 8;
 

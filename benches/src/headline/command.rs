@@ -9,11 +9,11 @@ use folkmoot_lab::processes::Plan;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 
-use super::{alone, cluster, recovery};
+use super::targets::{self, Row, row};
+use super::{alone, cluster, metrics, recovery};
 use crate::measurement::Target::{AtLeast, AtMost};
 use crate::page::Page;
 use crate::run::{Run, RunArgs};
-use crate::targets::{self, Row, row};
 
 /// Measure the main figures, and show each beside its goal.
 ///
@@ -79,7 +79,7 @@ async fn measure(run: &Run, sizes: Sizes, rows: &mut Vec<Row>) {
     run.say("one node…");
     let cached = run.keep("the cached reads", alone::cached_reads(run, sizes).await);
     let batched = run.keep("the batches", alone::batched_writes(run, sizes).await);
-    let metrics = run.keep("the metrics", crate::metrics::share(run, sizes.documents as u64, sizes.length / 2).await);
+    let metrics = run.keep("the metrics", metrics::share(run, sizes.documents as u64, sizes.length / 2).await);
     rows.extend([
         row("conflicts detected", detected, "/s", AtLeast(10_000.0)),
         row("conflicts resolved", resolved, "/s", AtLeast(1_000.0)),

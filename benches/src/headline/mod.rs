@@ -1,11 +1,13 @@
 //! `folkmoot-bench headline`: one table of the main figures, each beside its goal.
 //!
 //! `command` runs the parts, and writes the page. `cluster` measures three real nodes at work, `recovery` their loss,
-//! and `alone` a single node.
+//! `alone` a single node, and `metrics` the cost of its metrics. `targets` puts each figure beside its goal.
 
 mod alone;
 mod cluster;
 mod command;
+mod metrics;
 mod recovery;
+mod targets;
 
 pub use command::{HeadlineArgs, headline};

@@ -8,10 +8,10 @@ use futures::future::join_all;
 use super::comparisons::{Comparison, LOCKS, PROPAGATION, READS, REPLICATED_WRITES, WRITES};
 use super::report::Report;
 use super::rounds::{self, Sizes};
+use crate::client::Protocol;
 use crate::page::Page;
 use crate::run::{Run, RunArgs};
 use crate::systems::{Servers, version};
-use crate::writes::Protocol;
 
 /// Compare Folkmoot with etcd, Redis and NATS.
 ///

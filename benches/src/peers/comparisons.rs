@@ -1,8 +1,8 @@
 //! The comparisons, and the promise that each system makes for its figure.
 
-use crate::writes::Protocol::{Etcd, Folkmoot, Nats, Redis};
-use crate::writes::Request::{LocalRead, Lock, Read, ReplicatedWrite, Write};
-use crate::writes::{Protocol, Request};
+use crate::client::Protocol::{Etcd, Folkmoot, Nats, Redis};
+use crate::client::Request::{LocalRead, Lock, Read, ReplicatedWrite, Write};
+use crate::client::{Protocol, Request};
 
 #[derive(Debug)]
 pub struct Comparison {

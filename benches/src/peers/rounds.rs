@@ -9,11 +9,11 @@ use futures::future::join_all;
 use serde::Serialize;
 
 use super::comparisons::{Comparison, Entry};
+use super::sync;
+use crate::client::{KEYS, Protocol, Server};
 use crate::measurement::median;
 use crate::run::Run;
-use crate::sync;
 use crate::systems::Servers;
-use crate::writes::{KEYS, Protocol, Server};
 
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct Sizes {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
 use super::servers::{READY_TIMEOUT, addresses, free_ports};
-use crate::writes::{ETCD_LEASE, LEASE_S};
+use crate::client::{ETCD_LEASE, LEASE_S};
 
 pub const PROGRAM: &str = "etcd";
 

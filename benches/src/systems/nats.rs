@@ -14,7 +14,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::servers::{READY_TIMEOUT, addresses, free_ports};
-use crate::writes::{Protocol, nats_message, nats_request};
+use crate::client::{Protocol, nats_message, nats_request};
 
 pub const PROGRAM: &str = "nats-server";
 /// A cluster that has no leader yet does not answer.

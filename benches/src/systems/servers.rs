@@ -12,7 +12,7 @@ use folkmoot_terminal::exit::Error;
 use tokio::process::{Child, Command};
 
 use super::{etcd, nats, redis};
-use crate::writes::{Protocol, Server};
+use crate::client::{Protocol, Server};
 
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The keys of [`Servers::creator`] count from this number, so they all have the same length.

@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
 
+use crate::client::{Protocol, Server};
 use crate::run::Run;
-use crate::writes::{Protocol, Server};
 
 const CLIENTS: usize = 64;
 const WRITES_PER_BATCH: u64 = 500;
