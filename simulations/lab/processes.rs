@@ -21,7 +21,6 @@ use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -134,18 +133,6 @@ pub async fn until_signal<T>(work: impl Future<Output = Result<T, Error>>) -> Re
         done = work => done,
         () = signals.end() => Err(stopped()),
     }
-}
-
-/// Runs each future in its own task, and returns the results. The first error cancels the other tasks.
-pub async fn spawn_all<T: Send + 'static>(
-    parts: impl IntoIterator<Item = impl Future<Output = Result<T, Error>> + Send + 'static>,
-) -> Result<Vec<T>, Error> {
-    let mut running: JoinSet<_> = parts.into_iter().collect();
-    let mut results = Vec::new();
-    while let Some(ended) = running.join_next().await {
-        results.push(ended.map_err(|error| Error::Failed(format!("a task ended early: {error}")))??);
-    }
-    Ok(results)
 }
 
 /// A cluster has at most this many voters.
