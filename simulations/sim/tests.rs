@@ -1,8 +1,9 @@
 //! Runs every scenario with a few seeds, and tests that the simulator itself can be trusted.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::{fs, thread};
 
 use folkmoot_core::clock::Millis;
@@ -27,7 +28,7 @@ fn simulations() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn scenarios() -> Vec<Scenario> {
+static SCENARIOS: LazyLock<Vec<Scenario>> = LazyLock::new(|| {
     let files = fs::read_dir(simulations()).unwrap().map(|file| file.unwrap().path());
     let mut files: Vec<PathBuf> = files.filter(|path| path.extension().is_some_and(|e| e == "toml")).collect();
     files.sort();
@@ -36,18 +37,41 @@ fn scenarios() -> Vec<Scenario> {
         Scenario::parse_simulated(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
     };
     files.iter().map(read).collect()
-}
+});
 
 fn scenario(name: &str) -> Scenario {
-    scenarios().into_iter().find(|scenario| scenario.name == name).unwrap()
+    let [scenario] = Vec::from_iter(SCENARIOS.iter().filter(|scenario| scenario.name == name))[..] else {
+        panic!("exactly one scenario must have the name `{name}`");
+    };
+    scenario.clone()
 }
 
-/// Calls `check` for every scenario, on all processors.
-fn for_each(scenarios: &[Scenario], check: impl Fn(&Scenario) + Sync) {
+/// What the tests want to know about a run that has passed.
+#[derive(Clone)]
+struct Passed {
+    hash: u64,
+    probes: Probes,
+}
+
+/// Asserts that a scenario passes with this seed. Many tests look at the same runs, so only the first to ask makes one.
+fn passed(name: &str, seed: u64) -> Passed {
+    type Runs = BTreeMap<(String, u64), Arc<OnceLock<Passed>>>;
+    static RUNS: Mutex<Runs> = Mutex::new(BTreeMap::new());
+    let once = RUNS.lock().unwrap().entry((name.to_owned(), seed)).or_default().clone();
+    let make = || {
+        let outcome = run(&scenario(name), seed, RunOptions::default());
+        assert_eq!(outcome.finding, None, "{name} seed {seed}: {:?}", outcome.plan.drawn);
+        Passed { hash: outcome.hash, probes: outcome.probes }
+    };
+    once.get_or_init(make).clone()
+}
+
+/// Calls `check` for every item, on all processors.
+fn for_each<T: Sync>(items: &[T], check: impl Fn(&T) + Sync) {
     let next = AtomicUsize::new(0);
     let work = || {
-        while let Some(scenario) = scenarios.get(next.fetch_add(1, Ordering::Relaxed)) {
-            check(scenario);
+        while let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed)) {
+            check(item);
         }
     };
     let processors = thread::available_parallelism().map_or(1, usize::from);
@@ -60,42 +84,37 @@ fn with(mutant: Mutant) -> RunOptions {
 
 #[test]
 fn every_scenario_passes_with_one_seed() {
-    for_each(&scenarios(), |scenario| {
-        let outcome = run(scenario, 1, RunOptions::default());
-        assert_eq!(outcome.finding, None, "{} seed 1: {:?}", scenario.name, outcome.plan.drawn);
-    });
+    for_each(&SCENARIOS, |scenario| _ = passed(&scenario.name, 1));
 }
 
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn a_seed_replays_to_the_byte() {
-    for scenario in scenarios() {
-        let hash = |seed| run(&scenario, seed, RunOptions::default()).hash;
-        assert_eq!(hash(1), hash(1), "{}", scenario.name);
-        assert_ne!(hash(1), hash(2), "{}", scenario.name);
-    }
+    for_each(&SCENARIOS, |scenario| {
+        let (name, again) = (&scenario.name, run(scenario, 1, RunOptions::default()));
+        assert_eq!(again.hash, passed(name, 1).hash, "{name}");
+        assert_ne!(again.hash, passed(name, 2).hash, "{name}");
+    });
 }
 
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn every_scenario_passes_and_every_probe_is_hit() {
-    let (scenarios, probes) = (scenarios(), Mutex::new(Probes::default()));
-    assert!(scenarios.len() as u64 * SEEDS >= 300 && scenarios.len() >= 12);
-    let unindexed = Mutex::new(scenarios.iter().map(|scenario| scenario.name.clone()).collect::<Vec<_>>());
-    for seed in 1..=SEEDS_MAX {
+    let probes = Mutex::new(Probes::default());
+    assert!(SCENARIOS.len() as u64 * SEEDS >= 300 && SCENARIOS.len() >= 12);
+    let unindexed = Mutex::new(SCENARIOS.iter().map(|scenario| scenario.name.clone()).collect::<Vec<_>>());
+    let runs = Vec::from_iter((1..=SEEDS_MAX).flat_map(|seed| SCENARIOS.iter().map(move |it| (&it.name, seed))));
+    for_each(&runs, |&(name, seed)| {
         // Any change to the engine changes what happens in a run. So a rare event may move to a later seed.
         if seed > SEEDS && probes.lock().unwrap().missed().is_empty() {
-            break;
+            return;
         }
-        for_each(&scenarios, |scenario| {
-            let outcome = run(scenario, seed, RunOptions::default());
-            assert_eq!(outcome.finding, None, "{} seed {seed}: {:?}", scenario.name, outcome.plan.drawn);
-            if outcome.probes.count(Probe::IndexScanned) > 0 {
-                unindexed.lock().unwrap().retain(|name| *name != scenario.name);
-            }
-            probes.lock().unwrap().add(&outcome.probes);
-        });
-    }
+        let reached = passed(name, seed).probes;
+        if reached.count(Probe::IndexScanned) > 0 {
+            unindexed.lock().unwrap().retain(|other| other != name);
+        }
+        probes.lock().unwrap().add(&reached);
+    });
     let missed: Vec<&str> = probes.into_inner().unwrap().missed().into_iter().map(Probe::name).collect();
     assert!(missed.is_empty(), "never happened: {missed:?}");
     assert_eq!(unindexed.into_inner().unwrap(), [""; 0], "these scenarios never had an index with documents");
@@ -104,7 +123,7 @@ fn every_scenario_passes_and_every_probe_is_hit() {
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn rare_paths_taken_often_change_nothing() {
-    let mut scenarios = scenarios();
+    let mut scenarios = SCENARIOS.clone();
     // This test makes nodes miss live batches. A node waits a second before it requests a missed batch.
     for expect in scenarios.iter_mut().flat_map(|scenario| &mut scenario.expects) {
         expect.within = expect.within.map(|within| Millis(within.0.max(MISSED_WITHIN_MS)));
@@ -121,47 +140,40 @@ fn rare_paths_taken_often_change_nothing() {
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn seeds_that_once_failed_pass_now() {
-    let scenarios = scenarios();
     let text = fs::read_to_string(simulations().join("seeds.txt")).unwrap();
     let lines =
         text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).filter(|line| !line.is_empty());
-    for line in lines {
+    for_each(&Vec::from_iter(lines), |line| {
         let (name, seed) = line.split_once(char::is_whitespace).unwrap();
-        let scenario = scenarios.iter().find(|scenario| scenario.name == name).unwrap();
-        assert_eq!(run(scenario, seed.trim().parse().unwrap(), RunOptions::default()).finding, None, "{line}");
-    }
+        passed(name, seed.trim().parse().unwrap());
+    });
 }
 
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn planted_bugs_are_found() {
-    // The simulator finds these mutants quickly. `just mutants` runs all mutants.
-    let scenarios = scenarios();
-    let quickest = [
-        Mutant::NoCausalWait,
-        Mutant::FloorIgnored,
-        Mutant::IncarnationReused,
-        Mutant::AckBeforeDisk,
-        Mutant::ResolvedByArrival,
-        Mutant::LedgerForgets,
-        Mutant::DetectedBeyondClock,
-        Mutant::UnknownFieldLost,
-        Mutant::AuditSkips,
-        Mutant::CheckpointForgetsDeletion,
-        Mutant::RestoreRepeatsToken,
+    // The tests below plant more bugs, and `just mutants` plants all.
+    let bugs = [
+        ("capacity-is-never-exceeded", Mutant::NoCausalWait, "state"),
+        ("evicted-returns", Mutant::FloorIgnored, "state"),
+        ("cloned-directory", Mutant::IncarnationReused, "dots"),
+        ("clocks-go-wrong", Mutant::ResolvedByArrival, "conflicts"),
+        ("clocks-go-wrong", Mutant::LedgerForgets, "ledger"),
+        ("conflicts-settle-alike", Mutant::DetectedBeyondClock, "conflicts"),
+        ("conflicts-settle-alike", Mutant::UnknownFieldLost, "state"),
+        ("capacity-is-never-exceeded", Mutant::AuditSkips, "audit"),
+        ("removed-stays-removed", Mutant::CheckpointForgetsDeletion, "checkpoints"),
+        ("locks-are-fenced", Mutant::RestoreRepeatsToken, "checkpoints"),
     ];
-    for mutant in quickest {
-        let fails = |scenario: &Scenario, seed| run(scenario, seed, with(mutant)).finding.is_some();
-        let found = (1..=5).any(|seed| scenarios.iter().any(|scenario| fails(scenario, seed)));
-        assert!(found, "{}", mutant.name());
+    for (name, mutant, oracle) in bugs {
+        check_found(name, mutant, oracle);
     }
 }
 
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn a_partition_report_is_checked_against_the_planned_cut() {
-    let scenario = scenario("split-brain-heals");
-    let is_reported = |seed| run(&scenario, seed, RunOptions::default()).probes.count(Probe::PartitionReported) > 0;
+    let is_reported = |seed| passed("split-brain-heals", seed).probes.count(Probe::PartitionReported) > 0;
     assert!((1..=4).any(is_reported), "the report of the partition was not checked with any of these seeds");
     for mutant in [Mutant::OtherSideForgotten, Mutant::CutForgotten] {
         check_found("split-brain-heals", mutant, "partitions");
@@ -179,9 +191,8 @@ fn check_found(name: &str, mutant: Mutant, oracle: &str) {
 #[ignore = "slow: tries many seeds"]
 fn nodes_show_what_the_reference_model_allows() {
     for seed in 1..=8 {
-        let outcome = run(&scenario("merge-laws"), seed, RunOptions::default());
-        assert!(outcome.finding.is_none(), "seed {seed}: {}", outcome.finding.unwrap());
-        assert!(outcome.probes.count(Probe::MergeJudged) > 50, "seed {seed}: the model judged too little");
+        let judged = passed("merge-laws", seed).probes.count(Probe::MergeJudged);
+        assert!(judged > 50, "seed {seed}: the model judged too little");
     }
 }
 
@@ -198,9 +209,7 @@ fn the_reference_model_finds_three_wrong_merges() {
 fn merges_are_right_and_a_stable_value_as_the_base_is_found() {
     let (scenario, mut probes) = (scenario("merges-find-their-base"), Probes::default());
     for seed in 1..=4 {
-        let outcome = run(&scenario, seed, RunOptions::default());
-        assert_eq!(outcome.finding, None, "seed {seed}");
-        probes.add(&outcome.probes);
+        probes.add(&passed(&scenario.name, seed).probes);
     }
     for probe in [Probe::BaseUnknown, Probe::NoBase, Probe::BaseOfThree, Probe::ChangesSummed, Probe::ChangesMerged] {
         assert!(probes.count(probe) > 0, "never happened: {}", probe.name());
@@ -214,9 +223,7 @@ fn merges_are_right_and_a_stable_value_as_the_base_is_found() {
 #[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn a_full_session_token_that_drops_an_own_write_is_found() {
     let scenario = scenario("session-tokens-fill-up");
-    let outcome = run(&scenario, 1, RunOptions::default());
-    assert_eq!(outcome.finding, None);
-    assert!(outcome.probes.count(Probe::SessionDroppedReads) > 0);
+    assert!(passed(&scenario.name, 1).probes.count(Probe::SessionDroppedReads) > 0);
     let mut findings = (1..=16).filter_map(|seed| run(&scenario, seed, with(Mutant::SessionCutByHash)).finding);
     assert!(findings.any(|it| it.oracle == "session" && it.text.contains("its own write")));
 }
