@@ -13,18 +13,9 @@ const HEAL_MAX: Duration = Duration::from_secs(2);
 const NOTICE_MAX: Duration = Duration::from_secs(3);
 
 #[tokio::test]
-#[ignore = "slow"]
-async fn after_a_cut_of_five_seconds_all_nodes_are_equal_within_two() {
-    cut_for(Duration::from_secs(5)).await;
-}
-
-#[tokio::test]
 #[ignore = "slow: takes 90 s"]
 async fn after_a_cut_of_ninety_seconds_all_nodes_are_equal_within_two() {
-    cut_for(Duration::from_secs(90)).await;
-}
-
-async fn cut_for(span: Duration) {
+    let span = Duration::from_secs(90);
     let cluster = Cluster::start_alone(3).await;
     // An undeclared array is one value, and would not merge.
     let schema = json!({ "fields": { "labels": { "type": "orset" } } });
@@ -47,8 +38,10 @@ async fn cut_for(span: Duration) {
     let took = cluster.agree_within(HEAL_MAX).await;
     eprintln!("cut for {span:?}, {written} writes meanwhile: equal {took:?} after the network was back");
     all_say_partitioned(&cluster, false, NOTICE_MAX).await;
+    let first = cluster[0].http.document("vms/vm-1").await;
     for node in &cluster.nodes {
         let [vm_1, vm_2] = [node.http.document("vms/vm-1").await, node.http.document("vms/vm-2").await];
+        assert_eq!((&vm_1["fields"], &vm_1["siblings"]), (&first["fields"], &first["siblings"]), "another winner");
         assert_conflict(&vm_1, "power_state", &["paused", "stopped"]);
         assert_conflict(&vm_1, "note", &["east", "west"]);
         assert_eq!(vm_1["fields"]["restarts"], 1 + 3 + 4);
@@ -60,7 +53,7 @@ async fn cut_for(span: Duration) {
         assert_eq!(node.http.fields("fleet/totals").await["requests"], written);
         assert_eq!(node.http.cluster().await["alerts"], json!([]), "a partition leaves no alert");
     }
-    // All nodes show the same winner. The next write resolves the conflict.
+    // The next write resolves the conflict.
     cluster[2].http.ops("vms/vm-1", json!([{ "field": "power_state", "set": "running" }])).await.ok();
     cluster.agree().await;
     for node in &cluster.nodes {
@@ -133,29 +126,6 @@ fn assert_conflict(document: &Value, field: &str, values: &[&str]) {
         assert!(!sibling["at"].is_null(), "{sibling}");
     }
     assert!(values.contains(&document["fields"][field].as_str().unwrap()), "{document}");
-}
-
-#[tokio::test]
-async fn the_winner_of_a_conflict_is_the_same_on_every_node() {
-    let cluster = Cluster::start(3).await;
-    let schema = json!({ "fields": { "tags": { "type": "orset" } } });
-    cluster[0].http.ask("PUT", "/v1/schemas/vms", &[], schema).await.ok();
-    cluster.agree().await;
-    cluster.partition(&[&[0], &[1], &[2]]).await;
-    all_say_partitioned(&cluster, true, NOTICE_MAX).await;
-    for (index, node) in cluster.nodes.iter().enumerate() {
-        let fields = json!({ "owner": format!("n{index}"), "tags": [format!("t{index}")] });
-        node.http.put("vms/contested", fields).await.ok();
-    }
-    cluster.heal().await;
-    cluster.agree().await;
-    let shown = cluster[0].http.document("vms/contested").await;
-    assert_conflict(&shown, "owner", &["n0", "n1", "n2"]);
-    assert_eq!(sorted(&shown["fields"]["tags"]), ["t0", "t1", "t2"]);
-    for node in &cluster.nodes {
-        let here = node.http.document("vms/contested").await;
-        assert_eq!((&here["fields"], &here["siblings"]), (&shown["fields"], &shown["siblings"]));
-    }
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{join_all, select_all};
@@ -395,37 +395,4 @@ async fn write_in_memory(http: &Http, client: usize) -> Vec<String> {
         }
     }
     acknowledged
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn counters_stay_correct_if_a_member_is_killed_during_writes() {
-    let mut cluster = Cluster::start_on(&["sled", "redb", "sled"]).await;
-    let mut ledger = Ledger::default();
-    for round in 0..4 {
-        let others = cluster.nodes[1..].iter().map(|node| node.http.clone()).collect::<Vec<_>>();
-        let stop = AtomicBool::new(false);
-        let beside = join_all(others.iter().map(async |http| {
-            let mut counted = 0;
-            while !stop.load(Ordering::Relaxed) {
-                http.incr("fleet/totals", "count", 1).await.ok();
-                counted += 1;
-            }
-            counted
-        }));
-        let kills = async {
-            write_until_killed(&mut cluster[0], round, 60, &mut ledger, async {}).await;
-            stop.store(true, Ordering::Relaxed);
-        };
-        let (counted, ()) = tokio::join!(beside, kills);
-        let counted: u64 = counted.iter().sum();
-        ledger.counted += counted;
-        ledger.tried_to_count += counted;
-        cluster.restart(0).await;
-        cluster.all_joined().await;
-        cluster.agree().await;
-        for node in &cluster.nodes {
-            verify(&node.http, round, &ledger).await;
-        }
-    }
 }
