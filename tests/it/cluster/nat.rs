@@ -2,12 +2,11 @@
 
 use folkmoot_contract::ClientString;
 use folkmoot_lab::driver::{Hosts, obstacle};
-use folkmoot_lab::processes::{Plan, Process};
 use folkmoot_sim::scenario::Network;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Http, Launch, eventually, free_port, program};
+use crate::harness::{Cluster, Http, Launch, Node, eventually, free_port};
 
 fn count(list: &Value, holds: impl Fn(&Value) -> bool) -> usize {
     list.as_array().unwrap().iter().filter(|item| holds(item)).count()
@@ -42,19 +41,13 @@ async fn with_four_of_seven_members_behind_nat_the_loss_of_one_stops_nothing() {
     // The names of the namespaces contain the id of this process. So no other test may use them now.
     let room = Cluster::start_alone(0).await;
     let hosts = Hosts::new(7, Network { behind_nat: vec![1, 2, 3, 4], ..Network::default() }, 1).unwrap();
-    let plan = Plan {
-        names: (0..7).map(|number| format!("n{number}")).collect(),
-        dir: room.dir().to_owned(),
-        program: Some(program().get_program().into()),
-        seats: hosts.seats(),
-        ..Plan::default()
-    };
-    let mut nodes: Vec<Process> = Vec::new();
-    for number in 0..7 {
-        let join = nodes.first().map(|first| first.ready.listen[0].clone());
-        nodes.push(Process::start(&plan, number, join.as_deref()).await.unwrap());
+    let mut nodes: Vec<Node> = Vec::new();
+    for (number, host) in hosts.seats().iter().enumerate() {
+        let join = Vec::from_iter(nodes.first().map(|first| first.address().to_owned()));
+        let launch = Launch::new(room.dir(), &format!("n{number}"), "sled").open_on(host);
+        nodes.push(Launch { join, ..launch }.start().await);
     }
-    let apis: Vec<Http> = nodes.iter().map(|node| Http::new(&node.ready.api)).collect();
+    let apis: Vec<Http> = nodes.iter().map(|node| node.http.clone()).collect();
     for http in &apis {
         http.shows("/v1/cluster", |view| count(&view["members"], |member| member["behind_nat"] == true) == 4).await;
         voters_are(http, &[0, 5, 6].map(|number| nodes[number].ready.node.as_str())).await;

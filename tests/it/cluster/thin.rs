@@ -1,7 +1,5 @@
 //! Two hosts with a link of 128 kbit/s. This needs root. `FOLKMOOT_THIN_KB=5000` runs the test with 5 MB.
 
-use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -9,25 +7,7 @@ use folkmoot_lab::driver::{Hosts, obstacle};
 use folkmoot_sim::scenario::Network;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Http, JOIN_TIMEOUT, LIMIT, Reaped, program, run, until};
-
-/// Starts a node. Host 1 joins host 0.
-async fn start(hosts: &Hosts, host: usize, dir: &Path) -> (Reaped, Http) {
-    let (seats, name) = (hosts.seats(), ["oak", "ash"][host]);
-    let (program, mut command) = (program(), Command::new("ip"));
-    command.args(["netns", "exec", &seats[host].namespace]).arg(program.get_program()).args(["run", "--name", name]);
-    program.get_envs().for_each(|(variable, _)| _ = command.env_remove(variable));
-    command.args(["--exit-with-parent", "--insecure", "--mdns=off", "--listen=0.0.0.0:7118", "--api=0.0.0.0:7117"]);
-    command
-        .arg("--data-dir")
-        .arg(dir.join(name))
-        .args((host == 1).then(|| format!("--join={}:7118", seats[0].address)));
-    let node = Reaped(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
-    let api = format!("{}:7117", seats[host].address);
-    until("the API", JOIN_TIMEOUT, async || tokio::net::TcpStream::connect(&api).await.map_err(|it| it.to_string()))
-        .await;
-    (node, Http::new(&format!("http://{api}")))
-}
+use crate::harness::{Cluster, Http, Launch};
 
 /// A document of 1 KB that LZ4 cannot shrink.
 fn noise() -> Value {
@@ -49,18 +29,22 @@ async fn a_join_over_a_thin_link_keeps_its_progress_and_its_locks() {
     // The names of the namespaces contain the id of this process. So no other test may use them now.
     let room = Cluster::start_alone(0).await;
     let hosts = Hosts::new(2, Network { kilobytes_per_s: 16, ..Network::default() }, 1).unwrap();
-    let (sender, oak) = start(&hosts, 0, room.dir()).await;
-    load(&oak, "bulk", kilobytes).await;
-    let (_receiver, ash) = start(&hosts, 1, room.dir()).await;
-    let began = Instant::now();
+    let seats = hosts.seats();
+    let launch =
+        |host: usize, name| Launch::new(room.dir(), name, "sled").open_on(&seats[host]).with("--host-report=on");
+    let mut sender = launch(0, "oak").start().await;
+    load(&sender.http, "bulk", kilobytes).await;
+    let receiver = launch(1, "ash").joining(&sender.launch.listen).start().await;
+    let (ash, began) = (&receiver.http, Instant::now());
 
     ash.shows("/v1/cluster", |view| view["catch_up"]["received_bytes"].as_u64() > Some(30_000)).await;
-    let status = run(&["status", "--api", &format!("http://{}:7117", hosts.seats()[1].address)], LIMIT).await;
+    let status = receiver.cli(&["status"]).await;
     assert!(status.ok().contains("catching up from oak: ") && status.ok().contains(" left\n"), "{}", status.ok());
     // The sender loses its snapshot, and a document that has already arrived changes.
-    oak.put("bulk/d0", json!({ "data": "changed" })).await.ok();
-    drop(sender);
-    let (_sender, oak) = start(&hosts, 0, room.dir()).await;
+    sender.http.put("bulk/d0", json!({ "data": "changed" })).await.ok();
+    sender.kill();
+    sender.restart().await;
+    let oak = &sender.http;
 
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     for second in 0.. {
@@ -86,7 +70,7 @@ async fn a_join_over_a_thin_link_keeps_its_progress_and_its_locks() {
 
     // The only voter is at the other end, and this batch needs a minute to get there.
     ash.shows("/v1/voters", |voters| voters["quorum"] == true).await;
-    load(&ash, "import", 1_000).await;
+    load(ash, "import", 1_000).await;
     for n in 0..5 {
         ash.post(&format!("/v1/locks/l{n}"), json!({ "holder": "h", "lease_ms": 5_000 })).await.ok();
     }

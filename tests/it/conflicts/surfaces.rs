@@ -1,17 +1,12 @@
 //! Commands and requests about conflicts: with short ids, for resolved conflicts, with new policies, and with mistakes.
 
-use std::io::{BufRead, BufReader};
-use std::process::Stdio;
-use std::time::Duration;
-
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::harness::conflict::{ConflictCluster, EAST, MANUAL, WEST, id, put_text};
-use crate::harness::{Cluster, LIMIT, Reaped, program, run, until};
+use crate::harness::{Cluster, LIMIT, run};
 
 /// Starts three nodes with a conflict in each of these documents: the west wrote 9, and then the east wrote 3.
 async fn with_conflicts(documents: &[&str]) -> ConflictCluster {
@@ -295,87 +290,6 @@ async fn an_oversized_request_still_gets_its_error_response() {
         let head = timeout(LIMIT, exchange).await.expect("it answers");
         assert_eq!(head, format!("HTTP/1.1 {status}"), "{path} {media}");
     }
-}
-
-/// A `folkmoot cluster` with two nodes, and the lines that it prints.
-struct TwoNodes {
-    child: Reaped,
-    lines: tokio::sync::mpsc::Receiver<Value>,
-}
-
-impl TwoNodes {
-    fn start(args: &[&str]) -> Self {
-        let mut command = program();
-        command.args(["--json", "cluster", "--nodes", "2"]).args(args);
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let (answer, lines) = tokio::sync::mpsc::channel::<Value>(64);
-        let stdout = BufReader::new(child.stdout.take().unwrap());
-        std::thread::spawn(move || {
-            let lines = stdout.lines().map_while(Result::ok).filter_map(|line| serde_json::from_str(&line).ok());
-            lines.map_while(|line| answer.blocking_send(line).ok()).for_each(drop);
-        });
-        Self { child: Reaped(child), lines }
-    }
-
-    /// Reads lines until `good` is true for the nodes of a line. Returns these nodes.
-    async fn next(&mut self, what: &str, good: fn(&[Value]) -> bool) -> Value {
-        let reading = async {
-            loop {
-                let mut line = self.lines.recv().await.expect("the cluster goes on");
-                if good(line["nodes"].as_array().unwrap()) {
-                    return line["nodes"].take();
-                }
-            }
-        };
-        timeout(Duration::from_secs(40), reading).await.unwrap_or_else(|_| panic!("the cluster did not report {what}"))
-    }
-
-    /// Presses Ctrl-C. Returns the exit code and stderr.
-    async fn stop(mut self) -> (Option<i32>, String) {
-        let child = &mut self.child.0;
-        kill_process(Pid::from_child(child), Signal::INT).unwrap();
-        let status =
-            until("the end of the cluster", LIMIT, async || child.try_wait().unwrap().ok_or("it runs".to_owned()))
-                .await;
-        let mut words = String::new();
-        std::io::Read::read_to_string(child.stderr.as_mut().unwrap(), &mut words).unwrap();
-        (status.code(), words)
-    }
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_cluster_starts_again_after_its_first_node_left_it_or_lost_its_data() {
-    let dir = tempfile::tempdir().unwrap();
-    let args = ["--dir", dir.path().to_str().unwrap()];
-    for round in 0..3 {
-        let mut cluster = TwoNodes::start(&args);
-        let is_met = |nodes: &[Value]| nodes.iter().all(|node| node["alive"] == 2);
-        let nodes = cluster.next("that both nodes met", is_met).await;
-        if round == 0 {
-            run(&["members", "leave", "--yes", "--api", nodes[0]["api"].as_str().unwrap()], LIMIT).await.ok();
-            cluster.next("the end of one", |nodes| nodes[0]["pid"].is_null()).await;
-        }
-        let (code, words) = cluster.stop().await;
-        assert_eq!(code, Some(0), "{words}");
-        if round == 1 {
-            std::fs::remove_dir_all(dir.path().join("node-1")).unwrap();
-        }
-    }
-}
-
-#[tokio::test]
-async fn the_cluster_command_survives_a_killed_node_and_reports_it_at_exit() {
-    let mut cluster = TwoNodes::start(&["--store", "memory"]);
-    let up = cluster.next("both nodes", |nodes| nodes.iter().all(|node| node["serves"] == true)).await;
-    let pid = up[0]["pid"].as_u64().unwrap();
-    kill_process(Pid::from_raw(pid as i32).unwrap(), Signal::KILL).unwrap();
-    let after = cluster.next("the end of one", |nodes| nodes[0]["pid"].is_null()).await;
-    assert!(after[0]["serves"] == false && after[1]["serves"] == true, "{after}");
-    let (code, words) = cluster.stop().await;
-    assert_eq!(code, Some(1), "{words}");
-    assert!(words.contains("node-1 ended") && words.contains("the other nodes continue"), "{words}");
-    assert!(words.contains("ended unexpectedly: node-1"), "{words}");
 }
 
 #[tokio::test]

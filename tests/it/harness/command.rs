@@ -69,7 +69,17 @@ pub fn program() -> Command {
 
 /// Like [`program`], for any version.
 pub fn program_at(path: &Path) -> Command {
-    let mut command = Command::new(path);
+    without_settings(Command::new(path))
+}
+
+/// Like [`program_at`], in a network namespace. `ip` replaces itself with the program, so signals reach the program.
+pub fn program_in(namespace: &str, path: &Path) -> Command {
+    let mut command = Command::new("ip");
+    command.args(["netns", "exec", namespace]).arg(path);
+    without_settings(command)
+}
+
+fn without_settings(mut command: Command) -> Command {
     for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("FOLKMOOT_")) {
         command.env_remove(variable);
     }

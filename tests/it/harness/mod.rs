@@ -10,7 +10,7 @@ mod node;
 mod wait;
 
 pub use cluster::{Cluster, DIGESTS_TIMEOUT, JOIN_TIMEOUT};
-pub use command::{Ended, Reaped, program, program_at, program_path, run, run_with_input};
+pub use command::{Ended, Reaped, program, program_at, program_in, program_path, run, run_with_input};
 pub use events::Events;
 pub use http::{Http, Reply, TIMEOUT as HTTP_TIMEOUT};
 pub use node::{Launch, Node, free_port};

@@ -7,10 +7,11 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use folkmoot_lab::processes::HostNetwork;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 
-use super::command::{Ended, Reaped, program_at, program_path, run_with_input};
+use super::command::{Ended, Reaped, program_at, program_in, program_path, run_with_input};
 use super::http::Http;
 use super::wait::until;
 
@@ -33,6 +34,7 @@ pub struct Launch {
     pub join: Vec<String>,
     pub more: Vec<String>,
     pub variables: Vec<(&'static str, String)>,
+    pub namespace: Option<String>,
 }
 
 /// The line that a node prints once it serves requests.
@@ -49,11 +51,6 @@ pub struct Ready {
 impl Ready {
     pub fn api_port(&self) -> u16 {
         self.api.rsplit_once(':').unwrap().1.parse().unwrap()
-    }
-
-    /// The URL for plain HTTP on loopback. It also works for a node that listens on `0.0.0.0`.
-    fn local_api(&self) -> String {
-        format!("http://127.0.0.1:{}", self.api_port())
     }
 }
 
@@ -97,7 +94,23 @@ impl Launch {
             join: Vec::new(),
             more: vec!["--chaos".to_owned()],
             variables: Vec::new(),
+            namespace: None,
         }
+    }
+
+    /// Puts the node on one of the lab's hosts. Only commands on that host reach its API. It lacks `--chaos`, because
+    /// the lab's switch causes the faults.
+    pub fn on(mut self, host: &HostNetwork) -> Self {
+        self.namespace = Some(host.namespace.clone());
+        self.listen = format!("/ip4/{}/tcp/7118", host.address);
+        self.api = "127.0.0.1:7117".to_owned();
+        self.more.retain(|flag| flag != "--chaos");
+        self
+    }
+
+    /// Like `on`, with an API that the test reaches from outside the host.
+    pub fn open_on(self, host: &HostNetwork) -> Self {
+        Self { api: format!("{}:7117", host.address), ..self.on(host).with("--insecure") }
     }
 
     pub fn joining(mut self, address: &str) -> Self {
@@ -126,12 +139,20 @@ impl Launch {
         args
     }
 
+    /// Without a namespace, this is plain HTTP on loopback, which also reaches a node that listens on `0.0.0.0`.
+    fn http(&self, ready: &Ready) -> Http {
+        match self.namespace {
+            Some(_) => Http::new(&ready.api),
+            None => Http::new(&format!("http://127.0.0.1:{}", ready.api_port())),
+        }
+    }
+
     /// Starts the node, and waits until it serves requests.
     pub async fn start(self) -> Node {
         let log = self.data_dir.with_extension("log");
         let (process, ready_line) = spawn(&self, &log).await;
         let ready = parse(&ready_line);
-        let http = Http::new(&ready.local_api());
+        let http = self.http(&ready);
         Node { launch: self, ready, ready_line, http, log, process: Some(process) }
     }
 
@@ -147,7 +168,10 @@ impl Launch {
 /// Appends stderr to the log, and waits for the ready line.
 async fn spawn(launch: &Launch, log: &Path) -> (Reaped, String) {
     let words = std::fs::File::options().create(true).append(true).open(log).unwrap();
-    let mut command = program_at(&launch.program);
+    let mut command = match &launch.namespace {
+        Some(namespace) => program_in(namespace, &launch.program),
+        None => program_at(&launch.program),
+    };
     command.envs(launch.variables.clone());
     command.args(launch.args()).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(words);
     let mut child = Reaped(command.spawn().unwrap());
@@ -196,7 +220,7 @@ impl Node {
         let ready = parse(&line);
         assert_eq!(ready.node, self.ready.node, "a restart keeps the node's key");
         assert_ne!(ready.replica, self.ready.replica, "every start is a new incarnation");
-        self.http = Http::new(&ready.local_api());
+        self.http = self.launch.http(&ready);
         (self.process, self.ready, self.ready_line) = (Some(process), ready, line);
     }
 

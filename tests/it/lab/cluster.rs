@@ -1,5 +1,6 @@
 //! `folkmoot cluster`, and its commands for faults.
 
+use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -8,13 +9,14 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::timeout_at;
 
-use crate::harness::{Cluster, Ended, Http, Reaped, program, run_with_input, stays, until};
+use crate::harness::{Cluster, Ended, Http, LIMIT, Reaped, program, run, run_with_input, stays, until};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 /// Without a cut, a write reaches the other nodes within milliseconds.
 const QUIET: Duration = Duration::from_secs(1);
+const STDERR: &str = "cluster.err";
 
 /// A running `folkmoot --json cluster`.
 struct Local {
@@ -27,27 +29,43 @@ struct Local {
 }
 
 impl Local {
+    /// Starts a cluster, and waits for its first line.
     async fn start(login: &Path, dir: &Path, nodes: usize) -> Self {
+        let mut local = Self::spawn(login, &["--nodes", &nodes.to_string(), "--dir", dir.to_str().unwrap()]);
+        local.nodes = local.shows(|_| true).await;
+        local
+    }
+
+    /// Its stderr goes to the file [`STDERR`] in `login`.
+    fn spawn(login: &Path, flags: &[&str]) -> Self {
+        let stderr = fs::File::options().create(true).append(true).open(login.join(STDERR)).unwrap();
         let mut command = program();
-        command.args(["--json", "cluster", &format!("--nodes={nodes}"), "--dir"]).arg(dir);
-        command.env("XDG_RUNTIME_DIR", login).stdout(Stdio::piped()).stderr(Stdio::null());
+        command.args(["--json", "cluster"]).args(flags);
+        command.env("XDG_RUNTIME_DIR", login).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(stderr);
         let mut child = Reaped(command.spawn().unwrap());
         let (sender, lines) = mpsc::channel(1_000);
         let stdout = BufReader::new(child.0.stdout.take().unwrap()).lines().map_while(Result::ok);
         std::thread::spawn(move || {
             stdout.for_each(|line| _ = sender.blocking_send(serde_json::from_str(&line).unwrap()))
         });
-        let mut local = Self { child, lines, nodes: Vec::new(), login: login.to_owned() };
-        local.nodes = local.shows(|_| true).await;
-        local
+        Self { child, lines, nodes: Vec::new(), login: login.to_owned() }
+    }
+
+    /// Like `next`, while no node ends unexpectedly.
+    async fn shows(&mut self, good: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+        self.next(|nodes| {
+            assert!(nodes.iter().all(|node| node["state"] != "ended"), "{nodes:?}");
+            good(nodes)
+        })
+        .await
     }
 
     /// Waits for a line whose nodes are `good`.
-    async fn shows(&mut self, good: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+    async fn next(&mut self, good: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+        let deadline = tokio::time::Instant::now() + PATIENCE;
         loop {
-            let line = timeout(PATIENCE, self.lines.recv()).await.unwrap().expect("the cluster runs");
+            let line = timeout_at(deadline, self.lines.recv()).await.unwrap().expect("the cluster runs");
             let nodes = line["nodes"].as_array().unwrap();
-            assert!(nodes.iter().all(|node| node["state"] != "ended"), "{line}");
             if good(nodes) {
                 return nodes.clone();
             }
@@ -88,7 +106,7 @@ async fn ask(login: &Path, request: &str) -> Ended {
 
 /// The state of a node's process in `/proc`. `None` if the process has ended.
 fn process_state(node: &Value) -> Option<char> {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", node["pid"].as_u64().unwrap())).ok()?;
+    let stat = fs::read_to_string(format!("/proc/{}/stat", node["pid"].as_u64().unwrap())).ok()?;
     stat.rsplit_once(") ")?.1.chars().next().filter(|state| *state != 'Z')
 }
 
@@ -177,4 +195,38 @@ async fn a_command_finds_its_cluster_and_kill_9_leaves_nothing() {
     assert!(ask(login, &format!("heal {long}")).await.failed(1).contains("no cluster runs in"));
     first.prints("settle", "settled after").await;
     assert_eq!(first.end(Signal::INT).await, Some(0));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_cluster_starts_again_after_its_first_node_left_it_or_lost_its_data() {
+    let (login, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    for round in 0..3 {
+        let mut local = Local::spawn(login.path(), &["--nodes", "2", "--dir", dir.path().to_str().unwrap()]);
+        let nodes = local.next(|nodes| nodes.iter().all(|node| node["alive"] == 2)).await;
+        if round == 0 {
+            run(&["members", "leave", "--yes", "--api", nodes[0]["api"].as_str().unwrap()], LIMIT).await.ok();
+            local.next(|nodes| nodes[0]["pid"].is_null()).await;
+        }
+        assert_eq!(local.end(Signal::INT).await, Some(0), "{:?}", fs::read_to_string(login.path().join(STDERR)));
+        if round == 1 {
+            fs::remove_dir_all(dir.path().join("node-1")).unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_cluster_command_survives_a_killed_node_and_reports_it_at_exit() {
+    let login = tempfile::tempdir().unwrap();
+    let mut local = Local::spawn(login.path(), &["--nodes", "2", "--store", "memory"]);
+    let up = local.next(|nodes| nodes.iter().all(|node| node["serves"] == true)).await;
+    let pid = up[0]["pid"].as_u64().unwrap();
+    kill_process(Pid::from_raw(pid as i32).unwrap(), Signal::KILL).unwrap();
+    let after = local.next(|nodes| nodes[0]["pid"].is_null()).await;
+    assert!(after[0]["serves"] == false && after[1]["serves"] == true, "{after:?}");
+    let code = local.end(Signal::INT).await;
+    let words = fs::read_to_string(login.path().join(STDERR)).unwrap();
+    assert_eq!(code, Some(1), "{words}");
+    assert!(words.contains("node-1 ended") && words.contains("the other nodes continue"), "{words}");
+    assert!(words.contains("ended unexpectedly: node-1"), "{words}");
 }

@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::{has_processes, line_in, read};
-use crate::harness::{Cluster, LIMIT, Reaped, eventually, program, run, stays, until};
+use crate::harness::{Cluster, LIMIT, Launch, Node, Reaped, eventually, program_in, program_path, run, stays, until};
 
 const HOSTS: usize = 3;
 const LEASE: Duration = Duration::from_secs(9);
@@ -134,19 +134,21 @@ fn observe(dir: PathBuf) -> Arc<AtomicUsize> {
 
 struct Fleet {
     supervisors: Vec<Reaped>,
-    nodes: Vec<Reaped>,
+    nodes: Vec<Node>,
     hosts: Hosts,
-    join: String,
     dir: PathBuf,
 }
 
 impl Fleet {
     async fn start(dir: PathBuf) -> Self {
         let hosts = Hosts::new(HOSTS, Network::default(), 1).unwrap();
-        let [a, b, c] = [0, 1, 2].map(|host| format!("/ip4/{}/tcp/7118", hosts.seats()[host].address));
-        let join = run(&["invite", "--new", &a, &b, &c], LIMIT).await.ok().trim().to_owned();
-        let mut fleet = Self { supervisors: Vec::new(), nodes: Vec::new(), hosts, join, dir };
-        fleet.nodes = (0..HOSTS).map(|host| fleet.node(host)).collect();
+        let launches = [0, 1, 2].map(|host| Launch::new(&dir, &format!("h{host}"), "sled").on(&hosts.seats()[host]));
+        let [a, b, c] = launches.each_ref().map(|launch| launch.listen.as_str());
+        let join = run(&["invite", "--new", a, b, c], LIMIT).await.ok().trim().to_owned();
+        let mut fleet = Self { supervisors: Vec::new(), nodes: Vec::new(), hosts, dir };
+        for launch in launches {
+            fleet.nodes.push(launch.joining(&join).with("--host-report=on").start().await);
+        }
         until("three voters", RECOVERY, async || {
             let view = fleet.ask(0, "voters")?;
             (view["changing"] == false && view["voters"][HOSTS - 1].is_string()).then_some(()).ok_or(view.to_string())
@@ -170,18 +172,18 @@ impl Fleet {
             Fault::Short(outage) => {
                 self.begin(outage, old.host);
                 stays(SHORT, &is_undisturbed).await;
-                self.end(outage, old.host);
+                self.end(outage, old.host).await;
                 stays(LEASE - SHORT, &is_undisturbed).await;
                 println!("undisturbed");
             }
             Fault::Long(outage) => {
                 self.begin(outage, old.host);
                 assert_ne!(self.successor(old).await.host, old.host);
-                self.end(outage, old.host);
+                self.end(outage, old.host).await;
             }
             Fault::RestartSupervisor => {
                 self.begin(Outage::KillSupervisor, old.host);
-                self.end(Outage::KillSupervisor, old.host);
+                self.end(Outage::KillSupervisor, old.host).await;
                 self.successor(old).await;
             }
             Fault::Migrate => {
@@ -195,18 +197,18 @@ impl Fleet {
     fn begin(&mut self, outage: Outage, host: usize) {
         match outage {
             Outage::Cut => links(host).for_each(|(from, to)| self.hosts.switch().network.faults.cut(from, to)),
-            Outage::KillNode => signal(&self.nodes[host], Signal::KILL),
-            Outage::PauseNode => signal(&self.nodes[host], Signal::STOP),
+            Outage::KillNode => self.nodes[host].kill(),
+            Outage::PauseNode => self.nodes[host].freeze(),
             Outage::KillSupervisor => signal(&self.supervisors[host], Signal::KILL),
             Outage::PauseSupervisor => signal(&self.supervisors[host], Signal::STOP),
         }
     }
 
-    fn end(&mut self, outage: Outage, host: usize) {
+    async fn end(&mut self, outage: Outage, host: usize) {
         match outage {
             Outage::Cut => links(host).for_each(|(from, to)| self.hosts.switch().network.faults.heal(from, to)),
-            Outage::KillNode => self.nodes[host] = self.node(host),
-            Outage::PauseNode => signal(&self.nodes[host], Signal::CONT),
+            Outage::KillNode => self.nodes[host].restart().await,
+            Outage::PauseNode => self.nodes[host].thaw(),
             Outage::KillSupervisor => self.supervisors[host] = self.supervisor(host),
             Outage::PauseSupervisor => signal(&self.supervisors[host], Signal::CONT),
         }
@@ -251,22 +253,14 @@ impl Fleet {
         jobs
     }
 
-    fn node(&self, host: usize) -> Reaped {
-        let words = format!("run --exit-with-parent --mdns=off --listen 0.0.0.0:7118 --name h{host}");
-        self.spawn(self.on(host, &words).env("FOLKMOOT_JOIN", &self.join), format!("node{host}.log"))
-    }
-
     fn supervisor(&self, host: usize) -> Reaped {
         self.holder(host, &format!("vm run web --standby --worker h{host}"), QEMU)
     }
 
     fn holder(&self, host: usize, words: &str, script: &str) -> Reaped {
         let mut command = self.on(host, &format!("{words} --lease {}s -- sh -c", LEASE.as_secs()));
-        self.spawn(command.arg(script), format!("holders{host}.log"))
-    }
-
-    fn spawn(&self, command: &mut Command, log: String) -> Reaped {
-        let log = File::options().create(true).append(true).open(self.dir.join(log)).unwrap();
+        let log = File::options().create(true).append(true).open(self.dir.join(format!("holders{host}.log"))).unwrap();
+        command.arg(script);
         Reaped(command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn().unwrap())
     }
 
@@ -277,9 +271,7 @@ impl Fleet {
     }
 
     fn on(&self, host: usize, words: &str) -> Command {
-        let (program, mut command) = (program(), Command::new("ip"));
-        program.get_envs().for_each(|(removed, _)| _ = command.env_remove(removed));
-        command.args(["netns", "exec", &self.hosts.seats()[host].namespace]).arg(program.get_program());
+        let mut command = program_in(&self.hosts.seats()[host].namespace, &program_path());
         command.args(words.split(' ')).current_dir(&self.dir);
         command.env("FOLKMOOT_DATA_DIR", self.dir.join(format!("h{host}")));
         command
@@ -289,11 +281,9 @@ impl Fleet {
 impl Drop for Fleet {
     fn drop(&mut self) {
         for host in (0..HOSTS).filter(|_| std::thread::panicking()) {
-            for name in [format!("node{host}.log"), format!("holders{host}.log")] {
-                let log = read(self.dir.join(&name));
-                let lines: Vec<&str> = log.lines().collect();
-                println!("the end of {name}:\n{}", lines[lines.len().saturating_sub(15)..].join("\n"));
-            }
+            let log = read(self.dir.join(format!("holders{host}.log")));
+            let lines: Vec<&str> = log.lines().collect();
+            println!("the end of holders{host}.log:\n{}", lines[lines.len().saturating_sub(15)..].join("\n"));
         }
     }
 }
