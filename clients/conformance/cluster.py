@@ -2,9 +2,9 @@
 
 import asyncio
 import json
-import os
 import signal
 import socket
+import sys
 import time
 import urllib.error
 import urllib.request
@@ -12,9 +12,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
+from harness import ENVIRONMENT as ENVIRONMENT, NodeProcess
+
 # The time limit of each wait, in seconds. It only matters if something is wrong, so it is generous.
 LIMIT = 90
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("FOLKMOOT_")}
 _HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -46,30 +48,21 @@ class Port:
 
 class Node:
     def __init__(self, program: str, data: Path, first: "Node | None", *flags: str) -> None:
-        self.api, self.peers, self.log = Port(), Port(), data.with_suffix(".log")
+        self._program, self._data, self.api, self.peers = program, data, Port(), Port()
         self.url = f"http://127.0.0.1:{self.api.number}"
         self.address = f"/ip4/127.0.0.1/tcp/{self.peers.number}"
-        self._command = [program, "run", "--json", "--exit-with-parent", "--chaos", "--mdns=off", "--host-report=off"]
         # The nodes remember 100 clients.
-        self._command += ["--idempotency-keys=1000", *flags]
-        self._command += [f"--data-dir={data}", f"--name={data.name}", f"--listen={self.address}"]
-        self._command += [f"--api=127.0.0.1:{self.api.number}", *([f"--join={first.address}"] if first else [])]
+        self._flags = ["--chaos", "--host-report=off", "--idempotency-keys=1000", *flags, f"--listen={self.address}"]
+        self._flags += [f"--api=127.0.0.1:{self.api.number}", *([f"--join={first.address}"] if first else [])]
 
     async def start(self) -> None:
-        with self.log.open("a") as log:
-            pipe = asyncio.subprocess.PIPE
-            self._process = await asyncio.create_subprocess_exec(
-                *self._command, stdin=pipe, stdout=pipe, stderr=log, env=ENVIRONMENT, cwd=self.log.parent
-            )
-        assert self._process.stdout
-        ready = await asyncio.wait_for(self._process.stdout.readline(), LIMIT)
-        assert ready, f"a node did not start:\n{self.log.read_text()[-2000:]}"
-        self.id = json.loads(ready)["node"]
+        self._process = await asyncio.to_thread(NodeProcess, self._program, self._data, self._flags)
+        self.id = self._process.id
 
     async def stop(self, crash: bool = True) -> None:
-        if hasattr(self, "_process") and self._process.returncode is None:
+        if hasattr(self, "_process"):
             self._process.kill() if crash else self._process.terminate()
-            await self._process.wait()
+            await asyncio.to_thread(self._process.wait)
 
     def freeze(self) -> None:
         self._process.send_signal(signal.SIGSTOP)

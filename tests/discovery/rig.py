@@ -18,6 +18,9 @@ import threading
 import time
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from harness import NodeProcess
+
 PROGRAM = os.path.abspath(sys.argv[1])
 HOME = Path(tempfile.mkdtemp(prefix="discovery-"))
 ENVIRONMENT = {"PATH": os.environ["PATH"], "HOME": str(HOME)}
@@ -40,9 +43,9 @@ def clean_up():
         shutil.rmtree(HOME)
 
 
-def spawn(name, *command, **variables):
+def spawn(name, *command):
     with open(HOME / f"{name}.log", "ab") as log:
-        options = {"env": ENVIRONMENT | variables, "cwd": HOME, "start_new_session": True}
+        options = {"env": ENVIRONMENT, "cwd": HOME, "start_new_session": True}
         children.append(subprocess.Popen(list(map(str, command)), stdout=log, stderr=log, **options))
     return children[-1]
 
@@ -142,15 +145,13 @@ class Node(Agent):
     def __init__(self, name, *flags, listen=None, join=None, exposes=()):
         """`exposes` has the flags of the ports that listen on all addresses."""
         super().__init__(name)
-        at = lambda flag, port: (flag, f"0.0.0.0:{port}" if flag in exposes else port)
+        at = lambda flag, port: (flag, f"0.0.0.0:{port}" if flag in exposes else str(port))
         self.api, self.listen = free_port(), listen or f"127.0.0.1:{self.peer}"
         self.url = f"http://127.0.0.1:{self.api}"
-        self.process = spawn(
-            name, PROGRAM, "run", "--name", name, "--data-dir", name, "--mdns", "off", "--listen", self.listen,
-            *at("--api", self.api), *at("--consul-api", self.http), *at("--dns", self.dns), *flags,
-            **({"FOLKMOOT_JOIN": join} if join else {}),
-        )
-        until(lambda: ok(self.api, "GET", "/healthz"), {"status": "ok"})
+        addresses = [*at("--api", self.api), *at("--consul-api", self.http), *at("--dns", self.dns)]
+        variables = ENVIRONMENT | ({"FOLKMOOT_JOIN": join} if join else {})
+        self.process = NodeProcess(PROGRAM, HOME / name, ["--listen", self.listen, *addresses, *flags], variables)
+        children.append(self.process)
 
     def cli(self, *arguments):
         return run(PROGRAM, *arguments, "--api", self.url)

@@ -4,7 +4,6 @@ The run fails if an answer has a 5xx status, or if the description does not allo
 Usage: python api.py PROGRAM [OPTIONS OF `schemathesis run`]
 """
 
-import json
 import os
 import re
 import subprocess
@@ -14,6 +13,9 @@ import urllib.request
 from pathlib import Path
 
 import schemathesis
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+from harness import NodeProcess
 
 REQUESTS_MIN = 10_000
 CHECKS = [
@@ -41,14 +43,15 @@ def json_lines(context, text):
 
 
 def main(program, *options):
-    with tempfile.TemporaryDirectory() as data_dir:
-        run = [program, "run", "--json", "--chaos", "--exit-with-parent", "--trust-loopback=off", "--log=warn"]
-        run += ["--data-dir", data_dir, "--api", "127.0.0.1:0", "--listen", "/ip4/127.0.0.1/tcp/0"]
-        with subprocess.Popen(run, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
-            api = json.loads(node.stdout.readline())["api"]
+    with tempfile.TemporaryDirectory() as work_dir:
+        program, data = os.path.abspath(program), Path(work_dir) / "node"
+        flags = ["--chaos", "--trust-loopback=off", "--log=warn", "--api=127.0.0.1:0", "--listen=/ip4/127.0.0.1/tcp/0"]
+        with NodeProcess(program, data, flags) as node:
             create = [program, "token", "create", "fuzzer", "--role", "admin", "--bearer"]
-            secret = subprocess.check_output(create + ["--api", f"unix:{data_dir}/api.sock"], text=True).strip()
-            return fuzz(api, f"Bearer {secret}", data_dir, options)
+            secret = subprocess.check_output(create + ["--api", f"unix:{data}/api.sock"], text=True).strip()
+            failed = fuzz(node.api, f"Bearer {secret}", work_dir, options)
+        print(data.with_suffix(".log").read_text(), end="", file=sys.stderr)
+        return failed
 
 
 def fuzz(api, authorization, work_dir, options):

@@ -1,8 +1,5 @@
 """Starts the nodes for the tests. `FOLKMOOT_PROGRAM` names the program; the default is `folkmoot`."""
 
-import json
-import os
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -11,19 +8,14 @@ import pytest
 
 from folkmoot.nodes import Nodes
 from folkmoot.request import Answer, Request
+from folkmoot.testing import Cluster
 
 
 @pytest.fixture(scope="session")
 def nodes() -> Iterator[list[str]]:
     """The URLs of two nodes of one cluster."""
-    command = [os.getenv("FOLKMOOT_PROGRAM", "folkmoot"), "--json", "cluster", "--nodes=2"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as cluster:
-        assert cluster.stdout
-        try:
-            yield [node["api"] for node in json.loads(cluster.stdout.readline())["nodes"]]
-        finally:
-            cluster.terminate()
-            cluster.communicate()
+    with Cluster(2) as cluster:
+        yield [node.api for node in cluster.nodes]
 
 
 @pytest.fixture
