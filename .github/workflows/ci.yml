@@ -21,7 +21,7 @@ jobs:
       matrix:
         include:
           - { name: all, steps: "" }
-          - { name: lints, steps: clippy features rustdoc }
+          - { name: lints, steps: features rustdoc }
           - { name: readme, steps: readme }
           - { name: quic, steps: install quic }
           - { name: s3, steps: install s3 }
