@@ -11,6 +11,8 @@
 
 pub(crate) mod assignment;
 pub mod based;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub mod cell;
 pub(crate) mod collaborative;
 pub(crate) mod counter;
 pub(crate) mod difference;

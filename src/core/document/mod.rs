@@ -19,8 +19,6 @@ pub(crate) mod anchors;
 pub mod batch;
 pub mod builtin;
 #[allow(missing_docs, reason = "only our own crates use it")]
-pub mod cell;
-#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod codec;
 pub mod cold;
 pub mod collections;
@@ -65,3 +63,5 @@ pub use plan::{Edit, PlanError, PlannedOp, Planner, Write, plan};
 pub use revision::{Patch, PatchError, Revision};
 pub use schema::{Field, Schema, SchemaError};
 pub use view::{DocumentView, FieldValue, Sibling, etag, exists};
+
+pub use crate::crdt::cell;
