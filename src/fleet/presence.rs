@@ -15,8 +15,8 @@ use std::sync::Mutex;
 
 use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::crdt::map::key_cell;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::kinds::key_cell;
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};

@@ -11,8 +11,8 @@ pub const FIELD_BYTES_MAX: usize = 128;
 /// The maximum length of a set element or a map key, in bytes.
 pub const SUB_BYTES_MAX: usize = 4096;
 
-/// The tag of the cell that records the increments which the removal of a counter took away. It is no field type, and
-/// readers do not see the cell.
+/// The tag of the cell that records the increments which the removal of a [counter](super::counter) took away. It is no
+/// field type, and readers do not see the cell.
 pub const REMOVED_SHARES: u8 = 17;
 
 /// True if this encoded key has the tag [`REMOVED_SHARES`].
@@ -129,6 +129,30 @@ impl<'a> Iterator for Entries<'a> {
         let (entry, rest) = EntryRef::split_from(self.rest)?;
         self.rest = rest;
         Some(entry)
+    }
+}
+
+/// Finds the cells of one document. The types need to know no more about documents.
+pub trait Lookup: std::fmt::Debug {
+    /// Finds a cell by its encoded key.
+    fn cell(&self, key: &[u8]) -> Option<CellRef<'_>>;
+}
+
+/// An op that has no dot yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlannedOp {
+    /// The encoded cell key.
+    pub key: Vec<u8>,
+    /// `None` stands for a removal.
+    pub value: Option<Vec<u8>>,
+    /// The entries that the op replaces.
+    pub supersedes: Vec<Dot>,
+}
+
+impl PlannedOp {
+    /// Removes all entries of a cell.
+    pub fn removal_of(cell: CellRef<'_>) -> Self {
+        Self { key: cell.key.to_vec(), value: None, supersedes: cell.entries().map(|entry| entry.dot).collect() }
     }
 }
 

@@ -16,8 +16,8 @@
 //!   same time make the same change, and merging them does not double the text.
 //! - A change waits inside the document until its dependencies arrive. Reading ignores it, and a snapshot keeps it.
 //!
-//! A write of the whole value always creates a snapshot, and so does every edit of a small text. Whether an edit
-//! survives a concurrent removal is decided one layer up, in `document::anchors`.
+//! A write of the whole value always creates a snapshot, and so does every edit of a small text. [`anchors`] decides
+//! whether an edit survives a concurrent removal.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,9 +26,14 @@ use automerge::transaction::{CommitOptions, Transactable};
 use automerge::{ActorId, AutoCommit, AutomergeError, ChangeHash, ObjType, ROOT};
 use serde_json::Value as Json;
 
+use super::field::{Seen, is_missing, state_of};
+use super::kind::FieldKind;
 use super::live::{Change, Live, State};
+use super::plan::{Plan, Refusal, check_change};
 use super::value::VALUE_BYTES_MAX;
 use crate::clock::ReplicaId;
+
+pub mod anchors;
 
 /// The key in the document's root under which the base creates the text or object.
 pub(super) const KEY: &str = "value";
@@ -124,7 +129,11 @@ struct Marks {
     changes: BTreeSet<Mark>,
 }
 
-impl Cells<'_> {
+impl<'a> Cells<'a> {
+    pub fn of(seen: &[Seen<'a>], kind: FieldKind) -> Self {
+        Self { snapshots: state_of(seen, kind, b""), changes: state_of(seen, kind, CHANGES), ..Self::default() }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.snapshots.live.is_empty() && self.changes.live.is_empty()
     }
@@ -181,6 +190,65 @@ impl Cells<'_> {
         let Some(mut document) = first else { return base(empty) };
         snapshots.for_each(|entry| drop(document.load_incremental(entry.value)));
         Ok(document)
+    }
+}
+
+/// An edit of a field. The caller computes the changes of `cells`, which can take long, and passes them to
+/// [`Editing::write`].
+#[derive(Debug)]
+pub struct Editing<'a> {
+    pub cells: Cells<'a>,
+    kind: FieldKind,
+    /// The edit starts from a value of another type.
+    has_older: bool,
+}
+
+impl<'a> Editing<'a> {
+    /// The first edit starts from the value `shown`, or from the default. With `is_put`, the edit writes the whole
+    /// value, so that it survives a concurrent removal.
+    pub fn new(
+        plan: &Plan<'_>,
+        seen: &[Seen<'a>],
+        kind: FieldKind,
+        shown: impl FnOnce() -> Option<Json>,
+        is_put: bool,
+    ) -> Self {
+        let cells = Cells::of(seen, kind);
+        let older = cells.is_empty().then(shown).flatten().filter(|older| kind.fits(older));
+        let has_older = older.is_some();
+        let start = older.or_else(|| plan.shown_default(is_missing(seen)).cloned());
+        Self { cells: Cells { start, is_rewritten: is_put, ..cells }, kind, has_older }
+    }
+
+    pub fn write(self, plan: &mut Plan<'_>, seen: &[Seen<'_>], mut changes: Vec<CellChange>) -> Result<(), Refusal> {
+        let (kind, is_put) = (self.kind, self.cells.is_rewritten);
+        let others = || seen.iter().filter(|cell| cell.kind != kind);
+        let is_contained = self.has_older || others().any(|cell| !cell.hidden.is_empty());
+        let removes_older = (is_put || !is_contained) && others().next().is_some();
+        if changes.is_empty() && !removes_older {
+            return Ok(());
+        }
+        if removes_older {
+            plan.remove_cells(others());
+        }
+        let mut ids = anchors::known(seen, kind);
+        ids.extend(self.has_older.then(|| anchors::of_older_value(seen, kind)).flatten());
+        let writes_anchor = is_put || ids.is_empty() || removes_older;
+        anchors::tie(plan, seen, kind, ids, writes_anchor, &mut changes);
+        for cell in seen.iter().filter(|cell| cell.kind == kind && !cell.hidden.is_empty()) {
+            match changes.iter_mut().find(|(sub, _)| *sub == cell.sub) {
+                Some((_, change)) => change.supersedes.extend(cell.hidden.iter().map(|entry| entry.dot)),
+                None => {
+                    let supersedes = cell.hidden.iter().map(|entry| entry.dot).collect();
+                    plan.push_at(cell.key.to_vec(), Some(Change { value: None, supersedes }));
+                }
+            }
+        }
+        for (sub, change) in changes {
+            check_change(&change)?;
+            plan.push_at(plan.part_key(kind, sub), Some(change));
+        }
+        Ok(())
     }
 }
 

@@ -1,19 +1,54 @@
-//! Counters: `gcounter` and `pncounter`. One cell holds the whole counter. In this cell, each replica has its own
-//! entry, called its *share*. A replica increments only its own share, so concurrent increments never touch the same
-//! entry. The count is the sum of the shares. Concurrent increments can push this sum past the bound of the counter.
-//! [`assignment`](super::assignment) explains how a counter is set and removed.
+//! Counters: `gcounter` and `pncounter`.
+//!
+//! **Increments.** One cell holds the whole counter. In this cell, each replica has its own entry, called its *share*.
+//! A replica increments only its own share, so concurrent increments never touch the same entry, and they add up. They
+//! can push the sum past the bound of the counter:
 //!
 //! | policy | an increment past the bound | a sum past the bound |
 //! |---|---|---|
 //! | `saturate` | stops at the bound | reads as the bound |
 //! | `reset` | starts the count again at 0 | reads as 0; the next increment starts from 0 |
 //! | `error` | is refused | reads as the bound; increments away from the valid range are refused |
+//!
+//! **Assignments.** A write of a number is an entry of the field's contested register. It has the assigned value, and a
+//! copy of each share that its writer saw. It leaves the shares alone, because a concurrent increment would bring its
+//! whole share back. A plain integer is an assignment that saw no share. So if a field has the value 5, and both sides
+//! of a partition increment it for the first time, the 5 counts once.
+//!
+//! ```text
+//! count = value of the winning assignment + the growth of each share since then
+//! ```
+//!
+//! **Removals.** A removal takes the shares away, but here too a concurrent increment brings its share back. So a
+//! removal leaves copies of the shares, in a cell of their own, and only the growth since then counts. This follows
+//! Weidner and Almeida, "An oblivious observed-reset embeddable replicated counter", 2022. Their messages arrive in
+//! causal order. Ours do not, so the copies stay until no concurrent increment can arrive. The node decides when that
+//! is, and asks [`is_needless`].
+//!
+//! **Restarts.** Each start of a node is a new replica, and would add a share forever. So a replica can [`take_over`]
+//! the shares of its node's earlier starts. `engine::inheritance` decides whose shares are safe to take.
+//!
+//! ```text
+//! share        a `Value::Count`, in the cell of the counter's kind
+//! assignment   an envelope (see `based`) with the integer `value - sum of the copies` | copy…
+//! removal      the kind `bytes` u8 | copy…, in the cell with the tag `REMOVED_SHARES`
+//! copy         node u64 | writer u64 | version u64 | net i128
+//! ```
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value as Json;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::cell::{CellKey, CellRef, Lookup, PlannedOp, REMOVED_SHARES};
+use super::field::{Seen, cell_of, continues_from, is_missing, live_kinds, state_of};
 use super::kind::FieldKind;
 use super::live::{Change, Live, State};
 use super::named::named;
-use super::value::Value;
-use crate::clock::ReplicaId;
+use super::plan::{Plan, Refusal, Writer};
+use super::value::{Value, integer_to_json};
+use super::{based, map};
+use crate::clock::{Dot, ReplicaId, ReplicaTable};
 
 named! {
     /// The behaviour of a counter at its bound. A `gcounter` has the range of `u64`, and a `pncounter` has the range of
@@ -44,18 +79,78 @@ pub enum CountError {
 
 /// The rules of one counter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Counter {
-    pub grows_only: bool,
+pub(crate) struct Counter {
+    pub kind: FieldKind,
     pub overflow: Overflow,
 }
 
 impl Counter {
-    pub fn new(kind: FieldKind, overflow: Overflow) -> Self {
-        Self { grows_only: kind == FieldKind::GCounter, overflow }
+    /// The count that readers see.
+    pub fn read(self, seen: &[Seen<'_>]) -> Json {
+        // A gcounter can continue from a negative number, and both kinds from a large one. Readers still see it.
+        let sum = count(seen, self.kind);
+        let kind = if sum < 0 { FieldKind::PnCounter } else { self.kind };
+        let is_bounded = cell_of(seen, self.kind).is_some() || sum < i64::MIN.into() || sum > u64::MAX.into();
+        integer_to_json(if is_bounded { Self { kind, ..self }.bounded(sum) } else { sum })
+    }
+
+    /// Plans an increment. The field must be missing, or have a value that this counter continues from.
+    pub fn increment(self, plan: &mut Plan<'_>, seen: &[Seen<'_>], by: i64) -> Result<(), Refusal> {
+        let kind = self.kind;
+        plan.keep_only(seen, kind);
+        let default = i128::from(plan.shown_default(is_missing(seen)).and_then(Json::as_i64).unwrap_or(0));
+        let (state, count) = (state_of(seen, kind, b""), default + count(seen, kind));
+        // A gcounter can continue from a negative number. That is not an overflow, so it does not reset the count.
+        let overflow = if kind == FieldKind::GCounter && count < 0 { Overflow::Saturate } else { self.overflow };
+        let step = Self { kind, overflow }.step(&state, plan.writer.id(), count - sum(&state.live), by.into());
+        if default != 0 && !matches!(step, Ok(Step::Restart(_))) {
+            // No client can write a count to a register. So readers can tell this default from a real value.
+            plan.continue_from(share(default).encode());
+        }
+        match step.map_err(Refusal::Count)? {
+            Step::Share(change) => push_share(plan, seen, kind, change),
+            // Create the counter, even if its value is 0.
+            Step::Nothing if state.live.is_empty() => renew(plan, seen, kind),
+            Step::Nothing => {}
+            Step::Restart(change) => {
+                let mut copies = copy_shares(plan.document, plan.writer, seen.iter().map(|cell| cell.key));
+                copies.entry(removal_key(plan.name, plan.key)).or_default().push(Share::empty(kind, plan.writer));
+                plan.out.extend(store_copies(plan.document, copies));
+                seen.iter().filter(|cell| cell.kind != kind).for_each(|cell| plan.remove_cell(cell));
+                plan.push(kind, Some(change));
+            }
+        }
+        Ok(())
+    }
+
+    /// Plans the assignment of `value` to a field that shows the value `shown`.
+    pub fn assign(
+        self,
+        plan: &mut Plan<'_>,
+        seen: &[Seen<'_>],
+        shown: Option<Json>,
+        value: &Json,
+    ) -> Result<(), Refusal> {
+        let integer = |json: &Json| json.as_number().and_then(serde_json::Number::as_i128).unwrap_or(0);
+        let wanted = integer(value);
+        let old = shown.filter(|old| self.kind == FieldKind::GCounter && self.kind.fits(old));
+        if let Some(by) = old.map(|old| wanted - integer(&old)).filter(|by| *by < 0) {
+            return Err(Refusal::Count(CountError::Shrinks(by)));
+        }
+        let copies: Vec<_> = shares(seen).map(|(kind, entry)| Share::copy(kind, entry, plan.writer)).collect();
+        let assignment = (!copies.is_empty()).then(|| Assignment { value: wanted, seen: copies }.encode()).flatten();
+        let stays = |kind: FieldKind| kind == FieldKind::Contested || kind.is_counter() && assignment.is_some();
+        plan.remove_cells(seen.iter().filter(|cell| !stays(cell.kind)));
+        let mut change =
+            state_of(seen, FieldKind::Contested, b"").replace(assignment.unwrap_or_else(|| Value::encode_json(value)));
+        // These dots are in other cells, so they stay. But no node applies the assignment before them (rule R1).
+        change.supersedes.extend(shares(seen).map(|(_, entry)| entry.dot));
+        change.supersedes.extend(cell_at(plan.document, &removal_key(plan.name, plan.key)).valued().map(|it| it.dot));
+        plan.push_checked(FieldKind::Contested, change)
     }
 
     /// Converts a sum of shares to the count that readers see.
-    pub fn read(self, sum: i128) -> i128 {
+    pub(super) fn bounded(self, sum: i128) -> i128 {
         let (low, high) = self.bounds();
         match self.overflow {
             Overflow::Reset if sum < low || sum > high => 0,
@@ -63,10 +158,9 @@ impl Counter {
         }
     }
 
-    /// Plans an increment by `by`. `base` is a number that the field had before it became a counter. This number is
-    /// part of the count, but is not stored in this cell.
-    pub fn increment(self, state: &State<'_>, me: ReplicaId, base: i128, by: i128) -> Result<Step, CountError> {
-        if self.grows_only && by < 0 {
+    /// Applies the overflow policy to an increment. `base` is the part of the count that is not stored in this cell.
+    pub(super) fn step(self, state: &State<'_>, me: ReplicaId, base: i128, by: i128) -> Result<Step, CountError> {
+        if self.kind == FieldKind::GCounter && by < 0 {
             return Err(CountError::Shrinks(by));
         }
         let sum = base + sum(&state.live);
@@ -80,8 +174,8 @@ impl Counter {
         let step = match self.overflow {
             _ if beyond(wanted) == 0 || beyond(wanted) < beyond(sum) => by,
             Overflow::Error => return Err(CountError::Overflow(wanted)),
-            // Concurrent increments can push the sum past the bound. The stored sum is not corrected, but `read` limits
-            // its result to the bound.
+            // Concurrent increments can push the sum past the bound. The stored sum is not corrected, but readers see
+            // no more than the bound.
             _ if by > 0 => (high - sum).max(0),
             _ => (low - sum).min(0),
         };
@@ -89,13 +183,13 @@ impl Counter {
     }
 
     fn bounds(self) -> (i128, i128) {
-        if self.grows_only { (0, i128::from(u64::MAX)) } else { (i128::from(i64::MIN), i128::from(i64::MAX)) }
+        if self.kind == FieldKind::GCounter { (0, u64::MAX.into()) } else { (i64::MIN.into(), i64::MAX.into()) }
     }
 }
 
 /// The result of an increment.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Step {
+pub(super) enum Step {
     Nothing,
     /// Only this replica's share changes.
     Share(Change),
@@ -103,22 +197,60 @@ pub enum Step {
     Restart(Change),
 }
 
+// Reading
+
+/// True if a counter of this kind can continue from this entry of a register.
+pub(super) fn builds_on(kind: FieldKind, entry: &Live<'_>) -> bool {
+    Assignment::decode(entry.value).is_some_and(|it| kind == FieldKind::GCounter || i64::try_from(it.value).is_ok())
+}
+
+/// True if the field is a counter whose only siblings are its assignments.
+pub(crate) fn is_assigned(seen: &[Seen<'_>], kind: FieldKind) -> bool {
+    let register = cell_of(seen, FieldKind::Contested);
+    kind.is_counter() && live_kinds(seen).into_iter().all(|other| continues_from(kind, other, register))
+}
+
+/// The count that a counter has if this entry of its register wins. `None` if the entry is no assignment.
+pub(crate) fn count_if_won(seen: &[Seen<'_>], entry: &Live<'_>) -> Option<i128> {
+    Some(count_from(seen, &Assignment::decode(entry.value)?))
+}
+
+/// The count without its bounds. The latest assignment wins, or in a gcounter the one with the highest count.
+fn count(seen: &[Seen<'_>], kind: FieldKind) -> i128 {
+    let rank = |entry: &Live<'_>| {
+        let count = count_if_won(seen, entry)?;
+        Some((!Value::is_count(entry.value), (kind == FieldKind::GCounter).then_some(count), entry.rank(), count))
+    };
+    let winner = cell_of(seen, FieldKind::Contested).and_then(|register| register.live.iter().filter_map(rank).max());
+    winner.map_or_else(|| count_from(seen, &Assignment::default()), |(.., count)| count)
+}
+
+fn count_from(seen: &[Seen<'_>], assignment: &Assignment) -> i128 {
+    let removed = seen.iter().find(|cell| is_counter(cell)).map(|cell| read_copies(cell.removed)).unwrap_or_default();
+    if assignment.seen.is_empty() && removed.is_empty() {
+        return assignment.value + shares(seen).map(|(_, entry)| net(entry.value)).sum::<i128>();
+    }
+    assignment.count(&Vec::from_iter(shares(seen).map(|(kind, entry)| Share::of(kind, entry))), &removed)
+}
+
+fn is_counter(cell: &Seen<'_>) -> bool {
+    cell.kind.is_counter() && cell.sub.is_empty()
+}
+
+// Shares
+
+/// The shares of both kinds.
+fn shares<'s, 'a>(seen: &'s [Seen<'a>]) -> impl Iterator<Item = (FieldKind, &'s Live<'a>)> {
+    seen.iter().filter(|cell| is_counter(cell)).flat_map(|cell| cell.state.live.iter().map(|entry| (cell.kind, entry)))
+}
+
 /// The sum of the shares. It may exceed the bounds of the counter.
-pub fn sum(live: &[Live<'_>]) -> i128 {
+pub(super) fn sum(live: &[Live<'_>]) -> i128 {
     live.iter().map(|entry| net(entry.value)).sum()
 }
 
-/// One share with the counts of both. `None` if it would overflow.
-pub fn add_shares(a: &[u8], b: &[u8]) -> Option<Vec<u8>> {
-    let (Ok(Value::Count { up, down }), Ok(Value::Count { up: u, down: d })) = (Value::decode(a), Value::decode(b))
-    else {
-        return None;
-    };
-    Some(Value::Count { up: up.checked_add(u)?, down: down.checked_add(d)? }.encode())
-}
-
 /// The count of one share.
-pub fn net(value: &[u8]) -> i128 {
+fn net(value: &[u8]) -> i128 {
     match Value::decode(value) {
         Ok(Value::Count { up, down }) => i128::from(up) - i128::from(down),
         _ => 0,
@@ -126,18 +258,18 @@ pub fn net(value: &[u8]) -> i128 {
 }
 
 /// Creates a share that adds `net` to the count.
-pub fn share(net: i128) -> Value {
+fn share(net: i128) -> Value {
     let clamped = |n: i128| u64::try_from(n.max(0)).unwrap_or(u64::MAX);
     Value::Count { up: clamped(net), down: clamped(-net) }
 }
 
 /// Writes this replica's share again, with the same count. This renews the time of the field's last write.
-pub fn renew(state: &State<'_>, me: ReplicaId) -> Change {
-    own_share(state, me, 0)
+pub(crate) fn renew(plan: &mut Plan<'_>, seen: &[Seen<'_>], kind: FieldKind) {
+    push_share(plan, seen, kind, own_share(&state_of(seen, kind, b""), plan.writer.id(), 0));
 }
 
 /// Adds `step` to the share of `me`, whatever the bounds.
-pub fn own_share(state: &State<'_>, me: ReplicaId, step: i128) -> Change {
+fn own_share(state: &State<'_>, me: ReplicaId, step: i128) -> Change {
     let (mut up, mut down, mut supersedes) = (0i128, 0i128, state.records.to_vec());
     for entry in state.live.iter().filter(|entry| entry.replica == me) {
         if let Ok(Value::Count { up: u, down: d }) = Value::decode(entry.value) {
@@ -160,59 +292,292 @@ pub fn own_share(state: &State<'_>, me: ReplicaId, step: i128) -> Change {
     Change { value: Some(value.encode()), supersedes }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::crdt::live::entry;
-
-    fn check(kind: FieldKind, overflow: Overflow, others: i128, by: i128) -> Result<Option<i128>, CountError> {
-        let counter = Counter::new(kind, overflow);
-        let value = share(others).encode();
-        let (me, theirs) = (entry(1, 1, 1, b"").replica, entry(2, 1, 1, &value));
-        let state = State { live: [theirs].into_iter().collect(), ..State::default() };
-        Ok(match counter.increment(&state, me, 0, by)? {
-            Step::Nothing => None,
-            Step::Share(change) => {
-                assert!(change.supersedes.is_empty(), "a share of another replica was superseded");
-                Some(counter.read(others + net(&change.value.unwrap())))
-            }
-            Step::Restart(change) => Some(counter.read(net(&change.value.unwrap()))),
-        })
-    }
-
-    const MAX: i128 = i64::MAX as i128;
-    use FieldKind::{GCounter, PnCounter};
-
-    #[test]
-    fn an_increment_past_the_bound_follows_the_policy() {
-        assert_eq!(check(PnCounter, Overflow::Saturate, MAX - 1, 5), Ok(Some(MAX)));
-        assert_eq!(check(PnCounter, Overflow::Saturate, MAX, 5), Ok(None));
-        assert_eq!(check(PnCounter, Overflow::Reset, MAX - 1, 5), Ok(Some(0)));
-        assert_eq!(check(PnCounter, Overflow::Error, MAX - 1, 5), Err(CountError::Overflow(MAX + 4)));
-        assert_eq!(check(PnCounter, Overflow::Error, MAX - 5, 5), Ok(Some(MAX)));
-        assert_eq!(check(GCounter, Overflow::Saturate, 3, -1), Err(CountError::Shrinks(-1)));
-    }
-
-    #[test]
-    fn a_sum_past_the_bound_reads_within_bounds_and_can_be_decremented() {
-        for (policy, shown) in [(Overflow::Saturate, MAX), (Overflow::Error, MAX), (Overflow::Reset, 0)] {
-            assert_eq!(Counter::new(PnCounter, policy).read(MAX + 10), shown);
+/// After a removal, the share of this replica starts again at 0. Older copies must then no longer count against it.
+fn push_share(plan: &mut Plan<'_>, seen: &[Seen<'_>], kind: FieldKind, change: Change) {
+    let has_own = |state: &State<'_>| state.live.iter().any(|entry| entry.dot.slot() == plan.writer.me);
+    if !cell_of(seen, kind).is_some_and(has_own) {
+        let (key, start) = (removal_key(plan.name, plan.key), Share::empty(kind, plan.writer));
+        let register = cell_of(seen, FieldKind::Contested).into_iter().flat_map(|register| &register.live);
+        let assigned = register.filter_map(|entry| Assignment::decode(entry.value)).flat_map(|it| it.seen);
+        if assigned.chain(read_copies(cell_at(plan.document, &key).packed)).any(|copy| copy.writer == start.writer) {
+            plan.out.extend(store_copies(plan.document, Copies::from([(key, vec![start])])));
         }
-        assert_eq!(check(PnCounter, Overflow::Saturate, MAX + 10, 5), Ok(None));
-        assert_eq!(check(PnCounter, Overflow::Saturate, MAX + 10, -20), Ok(Some(MAX - 10)));
-        assert_eq!(check(PnCounter, Overflow::Error, MAX + 10, -20), Ok(Some(MAX - 10)));
-        assert_eq!(check(PnCounter, Overflow::Error, MAX + 10, 1), Err(CountError::Overflow(MAX + 11)));
-        assert_eq!(check(PnCounter, Overflow::Reset, MAX + 10, 7), Ok(Some(7)));
-        assert_eq!(check(PnCounter, Overflow::Reset, MAX + 10, -20), Ok(Some(-20)));
+    }
+    plan.push(kind, Some(change));
+}
+
+/// Adds the shares for which `is_inherited` is true to the share that `op` writes, which then replaces them. `replaced`
+/// has the inherited shares that the write replaces already. Returns the number of shares that it took.
+pub(crate) fn take_over(
+    op: &mut PlannedOp,
+    document: &dyn Lookup,
+    is_inherited: impl Fn(&Dot) -> bool,
+    replaced: &mut BTreeSet<Dot>,
+) -> u64 {
+    let (Some(share), Some(cell)) = (op.value.as_mut(), document.cell(&op.key)) else { return 0 };
+    let inherited = || cell.valued().filter(|entry| is_inherited(&entry.dot));
+    // The copies of removed shares name their replicas. They would not count against the heir's share.
+    let has_copies = || removal_beside(cell.key).is_some_and(|(_, key)| cell_at(document, &key).has_value());
+    if inherited().next().is_none() || has_copies() {
+        return 0;
+    }
+    let mut taken = 0;
+    for entry in inherited().filter(|entry| replaced.insert(entry.dot)) {
+        if let Some(sum) = entry.value.and_then(|inherited| add_shares(share, inherited)) {
+            *share = sum;
+            op.supersedes.push(entry.dot);
+            taken += 1;
+        }
+    }
+    taken
+}
+
+/// One share with the counts of both. `None` if it would overflow.
+fn add_shares(a: &[u8], b: &[u8]) -> Option<Vec<u8>> {
+    let (Ok(Value::Count { up, down }), Ok(Value::Count { up: u, down: d })) = (Value::decode(a), Value::decode(b))
+    else {
+        return None;
+    };
+    Some(Value::Count { up: up.checked_add(u)?, down: down.checked_add(d)? }.encode())
+}
+
+/// For the planted bug `CounterSetByDifference`: the increment that gives the same count as the assignment `op`.
+pub(crate) fn by_difference(op: &PlannedOp, seen: &[Seen<'_>], me: ReplicaId) -> Option<PlannedOp> {
+    let wanted = Assignment::decode_envelope(op.value.as_ref()?)?.value;
+    let cell = seen.iter().find(|cell| is_counter(cell))?;
+    Some(own_share(&cell.state, me, wanted - count(seen, cell.kind)).at(cell.key.to_vec()))
+}
+
+// Assignments
+
+/// An assignment leaves only shares below this size. So they can grow over the whole range of the counter.
+const NET_MAX: i128 = 1 << 62;
+
+/// A value that was written to a counter.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Assignment {
+    pub value: i128,
+    seen: Vec<Share>,
+}
+
+impl Assignment {
+    /// Reads an entry of a register. `None` if it is no integer.
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        if let Some(assignment) = Self::decode_envelope(bytes) {
+            return Some(assignment);
+        }
+        let value = match Value::decode(bytes).ok()? {
+            Value::Int(int) => int.into(),
+            Value::Count { up, down } => i128::from(up) - i128::from(down),
+            Value::Json(text) => text.parse::<u64>().ok()?.into(),
+            _ => return None,
+        };
+        Some(Self { value, seen: Vec::new() })
     }
 
-    #[test]
-    fn a_share_stores_only_the_difference_if_it_would_overflow() {
-        let value = Value::Count { up: u64::MAX, down: u64::MAX - 3 }.encode();
-        let mine = entry(1, 4, 1, &value);
-        let state = State { live: [mine].into_iter().collect(), ..State::default() };
-        let change = own_share(&state, mine.replica, 5);
-        assert_eq!(net(&change.value.unwrap()), 8);
-        assert_eq!(change.supersedes, [mine.dot]);
+    pub(super) fn decode_envelope(bytes: &[u8]) -> Option<Self> {
+        let (offset, copies) = based::open_envelope(bytes)?;
+        let Ok(Value::Int(offset)) = Value::decode(offset) else { return None };
+        let seen = decode_shares(copies)?;
+        Some(Self { value: i128::from(offset) + sum_of_copies(&seen), seen })
+    }
+
+    /// `None` if the numbers are so large that the shares must start again.
+    fn encode(&self) -> Option<Vec<u8>> {
+        let is_small = self.seen.iter().map(|share| share.net).chain([self.value]).all(|net| net.abs() < NET_MAX);
+        let offset = i64::try_from(self.value - sum_of_copies(&self.seen)).ok().filter(|_| is_small)?;
+        Some(based::envelope(&Value::Int(offset).encode(), &encode_shares(&self.seen)))
+    }
+
+    /// The count if this assignment wins. `removed` has the copies that removals have left.
+    fn count(&self, live: &[Share], removed: &[Share]) -> i128 {
+        let known = newest(removed.iter().chain(&self.seen));
+        let growth = |share: &Share| match known.get(&share.writer) {
+            Some(copy) if copy.version > share.version => 0,
+            Some(copy) => share.net - copy.net,
+            None => share.net,
+        };
+        self.value + live.iter().map(growth).sum::<i128>() - self.inherited(live, removed)
+    }
+
+    /// The sum of the seen shares that are now a part of another share of their node: see [`take_over`].
+    fn inherited(&self, live: &[Share], removed: &[Share]) -> i128 {
+        let writers: BTreeSet<u64> = live.iter().map(|share| share.writer).collect();
+        let has_node = |shares: &[Share], node| shares.iter().any(|share| share.node == node);
+        let gone = self.seen.iter().filter(|copy| !writers.contains(&copy.writer));
+        gone.filter(|copy| has_node(live, copy.node) && !has_node(removed, copy.node)).map(|copy| copy.net).sum()
     }
 }
+
+// Removals
+
+/// New copies of shares, by the key of the cell that will store them.
+type Copies = BTreeMap<Vec<u8>, Vec<Share>>;
+
+/// The ops that a write needs if it removes the cells with these keys. Cells without shares need none.
+pub(crate) fn copies_of_removed<'c>(
+    document: &dyn Lookup,
+    writer: &Writer<'_>,
+    removed: impl Iterator<Item = &'c [u8]>,
+) -> Vec<PlannedOp> {
+    store_copies(document, copy_shares(document, writer, removed)).collect()
+}
+
+fn copy_shares<'c>(document: &dyn Lookup, writer: &Writer<'_>, removed: impl Iterator<Item = &'c [u8]>) -> Copies {
+    let mut copies = Copies::new();
+    for key in removed.filter(|_| !writer.saves_room) {
+        let Some((kind, beside)) = removal_beside(key) else { continue };
+        let shares = State::at(document, key, writer.replica_table).live;
+        copies.entry(beside).or_default().extend(shares.iter().map(|share| Share::copy(kind, share, writer)));
+    }
+    copies
+}
+
+fn store_copies(document: &dyn Lookup, copies: Copies) -> impl Iterator<Item = PlannedOp> {
+    copies.into_iter().filter(|(_, new)| !new.is_empty()).map(move |(key, new)| {
+        let cell = cell_at(document, &key);
+        let all = newest(read_copies(cell.packed).iter().chain(&new));
+        PlannedOp { value: Some(Value::Bytes(encode_shares(all.values())).encode()), ..PlannedOp::removal_of(cell) }
+    })
+}
+
+/// Gives each counter of a field the copies of its removed shares. `cells` must be sorted by key.
+pub(crate) fn attach_copies<'a>(seen: &mut [Seen<'a>], cells: &[CellRef<'a>]) {
+    for cell in seen {
+        let at = removal_beside(cell.key).and_then(|(_, key)| cells.binary_search_by(|it| it.key.cmp(&key)).ok());
+        cell.removed = at.map_or(&[], |at| cells[at].packed);
+    }
+}
+
+/// True if no count depends on this cell with copies. It can be removed once no concurrent increment can arrive.
+pub fn is_needless(document: &dyn Lookup, cell: CellRef<'_>, replica_table: &ReplicaTable) -> bool {
+    let Some(CellKey { field, sub, .. }) = CellKey::decode(cell.key) else { return true };
+    let key = sub.get(1..).map(String::from_utf8_lossy);
+    let live = |kind| State::at(document, &map::register_cell(field, kind, key.as_deref()), replica_table).live;
+    let shares = [FieldKind::GCounter, FieldKind::PnCounter]
+        .map(|kind| live(kind).iter().map(|entry| Share::of(kind, entry)).collect::<Vec<_>>());
+    let assignments: Vec<_> = live(FieldKind::Contested).iter().filter_map(|it| Assignment::decode(it.value)).collect();
+    are_needless(&read_copies(cell.packed), &shares.concat(), &assignments)
+}
+
+/// True if no count depends on the copies in `removed`, now or after further increments.
+fn are_needless(removed: &[Share], live: &[Share], assignments: &[Assignment]) -> bool {
+    let seen: Vec<_> = assignments.iter().map(|assignment| newest(&assignment.seen)).collect();
+    newest(removed).values().all(|copy| {
+        let counts = copy.net != 0 && live.iter().any(|share| share.writer == copy.writer);
+        let is_outdated = |seen: &BTreeMap<u64, Share>| match seen.get(&copy.writer) {
+            Some(own) => own.version > copy.version,
+            None => !counts,
+        };
+        if seen.is_empty() { !counts } else { seen.iter().all(is_outdated) }
+    })
+}
+
+/// The key of the cell with the copies for the counter `field`. For a key of a map, its `sub` is 1 and that key.
+pub(super) fn removal_key(field: &str, key: Option<&str>) -> Vec<u8> {
+    let sub = key.map(|key| [&[1u8], key.as_bytes()].concat()).unwrap_or_default();
+    CellKey { field, tag: REMOVED_SHARES, sub: &sub }.encode()
+}
+
+/// If `key` names a cell with shares, returns their type and the key of the cell for their copies.
+fn removal_beside(key: &[u8]) -> Option<(FieldKind, Vec<u8>)> {
+    let (kind, of_map) = match *key.get(1 + usize::from(*key.first()?)..)? {
+        [tag, ref sub @ ..] if tag == FieldKind::Map.tag() => {
+            map::decode_key(sub).map(|(kind, key)| (kind, Some(key)))?
+        }
+        [tag] => (FieldKind::from_tag(tag)?, None),
+        _ => return None,
+    };
+    kind.is_counter().then(|| Some((kind, removal_key(CellKey::decode(key)?.field, of_map))))?
+}
+
+/// A missing cell has no entries.
+fn cell_at<'a>(document: &'a dyn Lookup, key: &'a [u8]) -> CellRef<'a> {
+    document.cell(key).unwrap_or(CellRef { key, packed: &[] })
+}
+
+/// The copies in the packed entries of a cell.
+fn read_copies(packed: &[u8]) -> Vec<Share> {
+    let copies = |value| match Value::decode(value) {
+        Ok(Value::Bytes(bytes)) => decode_shares(&bytes),
+        _ => None,
+    };
+    CellRef { key: &[], packed }.entries().filter_map(|entry| copies(entry.value?)).flatten().collect()
+}
+
+// Copies
+
+const SHARE_BYTES: usize = 40;
+
+/// A share of a counter, or a copy of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Share {
+    /// A hash of the node. A later start of the node can take the share over.
+    node: u64,
+    /// A hash of the replica and of the counter's type.
+    writer: u64,
+    /// Orders the shares of one writer: `2 * seq + 1`.
+    version: u64,
+    net: i128,
+}
+
+impl Share {
+    fn new(kind: FieldKind, replica: ReplicaId, version: u64, net: i128) -> Self {
+        let writer = xxh3_64_with_seed(&replica.to_bytes(), kind.tag().into());
+        Self { node: xxh3_64(&replica.node.0), writer, version, net }
+    }
+
+    fn of(kind: FieldKind, entry: &Live<'_>) -> Self {
+        Self::new(kind, entry.replica, 2 * entry.dot.seq() + 1, net(entry.value))
+    }
+
+    /// The share with which a writer starts.
+    fn empty(kind: FieldKind, writer: &Writer<'_>) -> Self {
+        Self::new(kind, writer.id(), 2 * writer.versioning.next_seq, 0)
+    }
+
+    /// A copy that `writer` stores. The entries of its own transaction have no final seq yet.
+    fn copy(kind: FieldKind, entry: &Live<'_>, writer: &Writer<'_>) -> Self {
+        let (share, version_max) = (Self::of(kind, entry), 2 * writer.versioning.next_seq);
+        if entry.replica == writer.id() { Self { version: share.version.min(version_max), ..share } } else { share }
+    }
+}
+
+/// The newest copy for each writer. Among equals, the last one wins.
+fn newest<'a>(copies: impl IntoIterator<Item = &'a Share>) -> BTreeMap<u64, Share> {
+    let mut newest = BTreeMap::new();
+    for copy in copies {
+        let kept = newest.entry(copy.writer).or_insert(*copy);
+        if copy.version >= kept.version {
+            *kept = *copy;
+        }
+    }
+    newest
+}
+
+fn encode_shares<'a>(shares: impl IntoIterator<Item = &'a Share>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for share in shares {
+        bytes.extend([share.node, share.writer, share.version].into_iter().flat_map(u64::to_le_bytes));
+        bytes.extend(share.net.to_le_bytes());
+    }
+    bytes
+}
+
+fn decode_shares(bytes: &[u8]) -> Option<Vec<Share>> {
+    let (shares, []) = bytes.as_chunks::<SHARE_BYTES>() else { return None };
+    let decode = |bytes: &[u8; SHARE_BYTES]| {
+        let word = |n: usize| Some(u64::from_le_bytes(*bytes[8 * n..].first_chunk()?));
+        // A share has at most 64 bits. So no sum of copies overflows.
+        let net = Some(i128::from_le_bytes(*bytes.last_chunk()?)).filter(|net| net.unsigned_abs() >> 64 == 0)?;
+        Some(Share { node: word(0)?, writer: word(1)?, version: word(2)?, net })
+    };
+    shares.iter().map(decode).collect()
+}
+
+fn sum_of_copies(shares: &[Share]) -> i128 {
+    shares.iter().map(|share| share.net).sum()
+}
+
+#[cfg(test)]
+mod tests;

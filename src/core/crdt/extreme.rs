@@ -1,8 +1,15 @@
-//! `max` and `min`: the largest or the smallest of the live values, in the order of [`Value::compare`].
+//! `max` and `min`: the largest or the smallest of the live values, in the order of [`Value::compare`]. They are stored
+//! as [registers](register). A write replaces the entries that it sees, so it must first compare its value with theirs.
 
 use std::cmp::Ordering;
 
+use serde_json::Value as Json;
+
+use super::field::Seen;
+use super::kind::FieldKind;
 use super::live::Live;
+use super::plan::{Plan, Refusal};
+use super::register;
 use super::value::Value;
 
 /// The value that the field keeps.
@@ -13,6 +20,10 @@ pub enum End {
 }
 
 impl End {
+    pub fn of(kind: FieldKind) -> Self {
+        if kind == FieldKind::Max { Self::Largest } else { Self::Smallest }
+    }
+
     pub(crate) fn beats(self, a: &Value, b: &Value) -> bool {
         Value::compare(a, b) == if self == End::Largest { Ordering::Greater } else { Ordering::Less }
     }
@@ -21,4 +32,22 @@ impl End {
 pub fn read(live: &[Live<'_>], end: End) -> Option<Value> {
     let values = live.iter().filter_map(|entry| Value::decode(entry.value).ok());
     values.reduce(|best, value| if end.beats(&value, &best) { value } else { best })
+}
+
+/// Writes `new`, unless the value `shown` beats it. A put then writes that value again, so that the field survives a
+/// concurrent removal.
+pub fn write(
+    plan: &mut Plan<'_>,
+    seen: &[Seen<'_>],
+    kind: FieldKind,
+    shown: Option<Json>,
+    new: &Json,
+    is_put: bool,
+) -> Result<(), Refusal> {
+    let wins = |old: &Json| kind.fits(old) && End::of(kind).beats(&Value::from_json(old), &Value::from_json(new));
+    match shown.filter(wins) {
+        Some(old) if is_put => register::write(plan, seen, kind, &old),
+        Some(_) => Ok(()),
+        None => register::write(plan, seen, kind, new),
+    }
 }

@@ -1,4 +1,4 @@
-//! The field types, with their numbers and names.
+//! The field types, with their numbers, their names, and the values that they accept.
 
 use std::str::FromStr;
 
@@ -81,6 +81,41 @@ impl FieldKind {
     /// Returns true if the values of a map can have this kind. Such a value must fit into one small cell.
     pub fn fits_map(self) -> bool {
         !matches!(self, Existence | GSet | OrSet | Map | Text | Json | Quorum)
+    }
+
+    /// True for `text` and `json`, whose values are Automerge documents.
+    pub fn is_collaborative(self) -> bool {
+        matches!(self, Text | Json)
+    }
+
+    /// Returns true if `json` suits this kind. An object does not suit `contested`, because it is inferred as a map.
+    pub fn fits(self, json: &serde_json::Value) -> bool {
+        match self {
+            Existence => false,
+            PnCounter => json.is_i64(),
+            GCounter => json.is_u64(),
+            GSet | OrSet => json.is_array(),
+            Flag => json.is_boolean(),
+            Max | Min => json.is_number() || json.is_string() || json.is_boolean(),
+            Map => json.is_object(),
+            Text => json.is_string(),
+            Lww | Fww | Mv | Json | Quorum => true,
+            Contested => !json.is_object(),
+        }
+    }
+
+    /// Describes the values that this kind accepts.
+    pub fn expected(self) -> &'static str {
+        match self {
+            PnCounter => "an integer (signed, 64 bits)",
+            GCounter => "an integer from 0 upwards (64 bits)",
+            GSet | OrSet => "an array",
+            Flag => "true or false",
+            Max | Min => "a number, a string or a boolean",
+            Map => "an object",
+            Text => "a string",
+            Existence | Lww | Fww | Mv | Json | Contested | Quorum => "any JSON",
+        }
     }
 }
 

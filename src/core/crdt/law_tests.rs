@@ -251,23 +251,23 @@ fn plan_count(node: &Node, me: u32, wish: Wish, counter: Counter, by: i128) -> V
     if wish.remove {
         return one(state.remove());
     }
-    match counter.increment(&state, replica(me), 0, by) {
+    match counter.step(&state, replica(me), 0, by) {
         Ok(Step::Share(change) | Step::Restart(change)) => one(Some(change)),
         Ok(Step::Nothing) | Err(_) => Vec::new(),
     }
 }
 
-const GROWING: Counter = Counter { grows_only: true, overflow: Overflow::Saturate };
-const BOTH_WAYS: Counter = Counter { grows_only: false, overflow: Overflow::Saturate };
+const GROWING: Counter = Counter { kind: FieldKind::GCounter, overflow: Overflow::Saturate };
+const BOTH_WAYS: Counter = Counter { kind: FieldKind::PnCounter, overflow: Overflow::Saturate };
 
 /// Increments near the bound, so that the overflow policy takes effect.
 fn plan_bounded(node: &Node, me: u32, wish: Wish, overflow: Overflow) -> Vec<(Sub, Change)> {
     let by = [1, -1, i128::from(i64::MAX), i128::from(i64::MIN), 7, -7][wish.n as usize];
-    plan_count(node, me, wish, Counter { grows_only: false, overflow }, by)
+    plan_count(node, me, wish, Counter { kind: FieldKind::PnCounter, overflow }, by)
 }
 
 fn read_count(node: &Node, counter: Counter) -> Json {
-    super::value::integer_to_json(counter.read(counter::sum(&node.state(b"").live)))
+    super::value::integer_to_json(counter.bounded(counter::sum(&node.state(b"").live)))
 }
 
 fn plan_set(node: &Node, wish: Wish, grows_only: bool) -> Vec<(Sub, Change)> {
@@ -275,7 +275,7 @@ fn plan_set(node: &Node, wish: Wish, grows_only: bool) -> Vec<(Sub, Change)> {
     let state = node.state(&sub);
     let change = match (grows_only, wish.remove) {
         (true, _) => set::ensure(&state),
-        (false, true) => set::remove(&state, &[]),
+        (false, true) => set::remove(&state, &[], false),
         (false, false) => Some(set::add(&state)),
     };
     change.map(|change| (sub, change)).into_iter().collect()
@@ -291,7 +291,7 @@ fn plan_map(node: &Node, me: u32, wish: Wish) -> Vec<(Sub, Change)> {
     let state = node.state(&sub);
     let change = match (wish.remove, kind) {
         (true, _) => state.remove(),
-        (_, FieldKind::PnCounter) => match BOTH_WAYS.increment(&state, replica(me), 0, i128::from(wish.n) + 1) {
+        (_, FieldKind::PnCounter) => match BOTH_WAYS.step(&state, replica(me), 0, i128::from(wish.n) + 1) {
             Ok(Step::Share(change)) => Some(change),
             _ => None,
         },

@@ -2,7 +2,8 @@
 
 use smallvec::SmallVec;
 
-use crate::clock::{Dot, HybridTime, ReplicaId};
+use super::cell::{CellRef, Lookup, PlannedOp};
+use crate::clock::{Dot, HybridTime, ReplicaId, ReplicaTable};
 
 /// A live entry that holds a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,7 +35,27 @@ pub struct State<'a> {
     pub records: SmallVec<[Dot; 2]>,
 }
 
-impl State<'_> {
+impl<'a> State<'a> {
+    /// Unpacks a cell.
+    pub fn of(cell: CellRef<'a>, replica_table: &ReplicaTable) -> Self {
+        let mut state = Self::default();
+        for entry in cell.entries() {
+            match entry.value {
+                Some(value) => {
+                    let replica = *replica_table.id(entry.dot.slot());
+                    state.live.push(Live { dot: entry.dot, replica, at: entry.at, value });
+                }
+                None => state.records.push(entry.dot),
+            }
+        }
+        state
+    }
+
+    /// The state of the cell with this key. Empty if there is no such cell.
+    pub fn at(document: &'a dyn Lookup, key: &[u8], replica_table: &ReplicaTable) -> Self {
+        document.cell(key).map(|cell| Self::of(cell, replica_table)).unwrap_or_default()
+    }
+
     /// Every dot of the cell, records included.
     pub fn dots(&self) -> Vec<Dot> {
         self.live.iter().map(|entry| entry.dot).chain(self.records.iter().copied()).collect()
@@ -58,6 +79,13 @@ pub struct Change {
     pub value: Option<Vec<u8>>,
     /// The entries that the change replaces.
     pub supersedes: Vec<Dot>,
+}
+
+impl Change {
+    /// The op that makes this change in the cell with this key.
+    pub fn at(self, key: Vec<u8>) -> PlannedOp {
+        PlannedOp { key, value: self.value, supersedes: self.supersedes }
+    }
 }
 
 /// A live entry for tests. The slots and the ids sort in different orders. So a test fails if a read rule compares

@@ -1,7 +1,95 @@
-//! Maps: one cell per key. Each key has its own kind, which is part of the cell's key. If two nodes use different kinds
-//! for the same key, they write to different cells.
+//! Maps: one cell per key, so each key merges on its own, as a register or a counter. The kind of a key is part of its
+//! cell's key. If two nodes use different kinds for the same key, they write to different cells, as they would for a
+//! field. Like a set, a map has a *marker* cell, which keeps it from disappearing with its last key.
+//!
+//! This file finds the cells of each key. The caller reads and writes them in the same way as those of a field.
 
+use std::collections::BTreeMap;
+
+use serde_json::Value as Json;
+
+use super::cell::{CellKey, CellRef, Lookup, SUB_BYTES_MAX};
+use super::field::{Seen, state_of};
 use super::kind::FieldKind;
+use super::live::State;
+use super::plan::{Plan, Refusal, check_len};
+use super::{counter, set};
+use crate::clock::ReplicaTable;
+
+/// The object with all keys for which `read_key` finds a value.
+pub(crate) fn read(seen: &[Seen<'_>], read_key: impl Fn(&[Seen<'_>]) -> Option<Json>) -> Json {
+    let entries = keys(seen).into_iter().filter_map(|(key, seen)| Some((key.to_owned(), read_key(&seen)?)));
+    Json::Object(entries.collect())
+}
+
+/// Writes the whole map: calls `write_key` for each key of `value`, and removes all other keys. With `names_all`, the
+/// map survives a concurrent removal. `is_shown` says whether readers see the map, and not one of its siblings.
+pub(crate) fn write<E>(
+    plan: &mut Plan<'_>,
+    seen: &[Seen<'_>],
+    value: &Json,
+    names_all: bool,
+    is_shown: impl FnOnce() -> bool,
+    mut write_key: impl FnMut(&mut Plan<'_>, &str, &[Seen<'_>], &Json) -> Result<(), E>,
+) -> Result<(), E> {
+    plan.remove_cells(seen.iter().filter(|cell| cell.kind != FieldKind::Map));
+    let marker = state_of(seen, FieldKind::Map, b"");
+    plan.push(FieldKind::Map, if names_all { Some(set::add(&marker)) } else { set::ensure(&marker) });
+    let mut present = keys(seen);
+    // If readers see a sibling of the map, the writer has not seen its counts, and cannot mean to assign them.
+    if !present.is_empty() && !is_shown() {
+        plan.remove_cells(present.values().flatten().filter(|cell| cell.kind.is_counter()));
+        present.values_mut().for_each(|cells| cells.retain(|cell| !cell.kind.is_counter()));
+    }
+    for (key, value) in value.as_object().into_iter().flatten() {
+        write_key(plan, key, &present.remove(key.as_str()).unwrap_or_default(), value)?;
+    }
+    plan.remove_cells(present.values().flatten());
+    Ok(())
+}
+
+/// The plan for one key of the map that `plan` writes.
+pub(crate) fn plan_of_key<'k>(plan: &'k mut Plan<'_>, key: &'k str) -> Result<Plan<'k>, Refusal> {
+    check_len("a map's key", 1 + key.len(), SUB_BYTES_MAX)?;
+    let Plan { name, document, writer, .. } = *plan;
+    Ok(Plan { name, key: Some(key), default: None, document, writer, out: plan.out })
+}
+
+/// The keys of a map, sorted. Each key has its cells in the same form as a field.
+pub(crate) fn keys<'a>(seen: &[Seen<'a>]) -> BTreeMap<&'a str, Vec<Seen<'a>>> {
+    let mut keys = BTreeMap::<_, Vec<_>>::new();
+    for cell in seen.iter().filter(|cell| cell.kind == FieldKind::Map) {
+        if let Some((kind, key)) = decode_key(cell.sub) {
+            keys.entry(key).or_default().push(Seen { kind, sub: &[], ..cell.clone() });
+        }
+    }
+    keys
+}
+
+/// Looks up the cells of one key, without reading the other keys.
+pub(crate) fn key_cells<'a>(document: &'a dyn Lookup, field: &str, key: &str, table: &ReplicaTable) -> Vec<Seen<'a>> {
+    let kinds = FieldKind::DECLARABLE.into_iter().filter(|kind| kind.fits_map());
+    let found = kinds.filter_map(|kind| {
+        let cell = document.cell(&key_cell(field, kind, key)).filter(CellRef::has_value)?;
+        let copies = kind.is_counter().then(|| document.cell(&counter::removal_key(field, Some(key)))).flatten();
+        let removed = copies.map(|copies| copies.packed).unwrap_or_default();
+        Some(Seen { removed, ..Seen::new(kind, &[], cell.key, State::of(cell, table)) })
+    });
+    found.collect()
+}
+
+/// Returns the cell key under which a map stores `key`.
+pub fn key_cell(field: &str, kind: FieldKind, key: &str) -> Vec<u8> {
+    CellKey { field, tag: FieldKind::Map.tag(), sub: &encode_key(kind, key) }.encode()
+}
+
+/// The key of the cell that holds the whole value of a field, or of one of its keys.
+pub(crate) fn register_cell(field: &str, kind: FieldKind, key: Option<&str>) -> Vec<u8> {
+    match key {
+        None => CellKey { field, tag: kind.tag(), sub: b"" }.encode(),
+        Some(key) => key_cell(field, kind, key),
+    }
+}
 
 /// Returns the bytes `kind tag u8 | key`. They identify a cell of the map within its field.
 pub fn encode_key(kind: FieldKind, key: &str) -> Vec<u8> {

@@ -1,22 +1,35 @@
 //! Layer 1: field types. They define how a set of live entries is read, and which ops a change writes.
 //!
 //! To apply an op, the engine removes the dots that the op supersedes and adds the op's own entry. It does this the
-//! same way for every type. So a type has only two parts. A *read rule* turns the live entries of a cell into a value.
-//! This value depends only on the entries, so all nodes with the same entries read the same value. A *plan* turns a
-//! request (`increment by 3`) into one op: a value, and the dots that it supersedes. A node can supersede only dots
-//! that it has seen.
+//! same way for every type ([`cell`]). So a type has only two parts. A *read rule* turns the live entries of a field
+//! into a value. This value depends only on the entries, so all nodes with the same entries read the same value. A
+//! *plan* turns a request (`increment by 3`) into ops: each has a value, and the dots that it supersedes. A node can
+//! supersede only dots that it has seen.
 //!
-//! Nothing in `crdt` depends on documents, schemas, connections or the current time. Start with [`live`] and
-//! [`register`]. `law_tests` tests every kind against the same laws.
+//! Each type has one file, which says what it stores, how it is read, and what a write changes.
+//!
+//! | types | file |
+//! |---|---|
+//! | `lww`, `fww`, `mv`, `contested` | [`register`]. [`based`] finds the base of a merge |
+//! | `flag`; `max`, `min` | [`flag`]; [`extreme`] |
+//! | `gcounter`, `pncounter` | [`counter`] |
+//! | `gset`, `orset` | [`set`] |
+//! | `map` | [`map`] |
+//! | `text`; `json` | [`text`]; [`json`]. Both are stored by [`collaborative`] |
+//! | `quorum` | [`quorum`] |
+//!
+//! A type gets the entries of a cell ([`live`]) or the cells of a [`field`], and writes through a [`plan`]. Nothing in
+//! `crdt` knows schemas, pages, connections or the current time. Start with [`live`] and [`register`]. `law_tests`
+//! tests every kind against the same laws.
 
-pub(crate) mod assignment;
 pub mod based;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod cell;
 pub(crate) mod collaborative;
-pub(crate) mod counter;
+pub mod counter;
 pub(crate) mod difference;
 pub(crate) mod extreme;
+pub(crate) mod field;
 pub(crate) mod flag;
 pub(crate) mod json;
 pub(crate) mod kind;
@@ -24,6 +37,7 @@ pub(crate) mod kind;
 mod law_tests;
 pub(crate) mod live;
 pub mod map;
+pub(crate) mod plan;
 pub(crate) mod quorum;
 pub(crate) mod register;
 pub(crate) mod set;

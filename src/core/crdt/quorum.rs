@@ -4,7 +4,12 @@
 //! An entry is `version u64, little-endian | value`, with the value in its canonical form. If the quorum decided to
 //! remove the value, the `value` part is empty.
 
+use serde_json::Value as Json;
+
+use super::field::{Seen, cell_of};
+use super::kind::FieldKind;
 use super::live::{Change, Live, State};
+use super::value::Value;
 
 const VERSION: usize = 8;
 
@@ -25,6 +30,11 @@ impl<'a> Decided<'a> {
         let (version, value) = bytes.split_first_chunk::<VERSION>()?;
         Some(Self { version: u64::from_le_bytes(*version), value: Some(value).filter(|value| !value.is_empty()) })
     }
+}
+
+/// The decided value of a field.
+pub fn read(seen: &[Seen<'_>]) -> Option<Json> {
+    Value::decode(latest(&cell_of(seen, FieldKind::Quorum)?.live)?.value?).ok().map(Value::into_json)
 }
 
 /// The latest decision that this node has received.

@@ -1,14 +1,139 @@
 //! Registers: `lww`, `fww`, `mv` and `contested`. A write supersedes every entry that it sees. So if there are several
 //! live entries, they were written concurrently: they are *siblings*. The entries that lose stay until a later write
 //! supersedes them.
+//!
+//! `lww` shows the latest sibling, `fww` the earliest, and `mv` all of them. In a `contested` register a resolver
+//! chooses, and may need the [base](based) of the siblings. [`flag`](super::flag) and [`extreme`](super::extreme) are
+//! registers with other rules for reading. If a field has registers of several kinds, their entries count together.
 
 use std::collections::BTreeSet;
 
 pub use folkmoot_base::resolver::Resolver;
+use serde_json::Value as Json;
+use smallvec::SmallVec;
 
 use super::based;
-use super::live::Live;
+use super::field::{Seen, continues_from, is_missing, live_kinds, state_of};
+use super::kind::FieldKind;
+use super::live::{Change, Live};
+use super::plan::{Plan, Refusal, check_depth};
 use super::value::Value;
+
+/// The value of a register. Only a contested one follows `resolver`.
+pub fn read(seen: &[Seen<'_>], kind: FieldKind, resolver: Resolver) -> Option<Json> {
+    let resolver = match kind {
+        FieldKind::Lww => Resolver::LastWriter,
+        FieldKind::Fww => Resolver::FirstWriter,
+        FieldKind::Mv => Resolver::KeepAll,
+        _ => resolver,
+    };
+    settle(&values(seen, kind), resolver).map(Reading::into_json)
+}
+
+/// The entries that a register of this kind chooses from: its own, and those of other registers that fit it.
+pub fn values<'a>(seen: &[Seen<'a>], kind: FieldKind) -> SmallVec<[Live<'a>; 2]> {
+    // If a counter or a set continues from the contested register, then that register has only an old value.
+    let is_old = |register: &Seen<'_>| {
+        let continues =
+            |kind| kind != FieldKind::Contested && continues_from(kind, register.kind, Some(&register.state));
+        register.kind == FieldKind::Contested && seen.len() > 1 && live_kinds(seen).into_iter().any(continues)
+    };
+    let mut values = SmallVec::new();
+    for cell in seen.iter().filter(|cell| cell.kind.is_register() && !is_old(cell)) {
+        let takes_all = cell.kind == kind || !matches!(kind, FieldKind::Flag | FieldKind::Max | FieldKind::Min);
+        let fits =
+            |entry: &&Live<'_>| takes_all || Value::decode(entry.value).is_ok_and(|it| kind.fits(&it.into_json()));
+        values.extend(cell.state.live.iter().filter(fits).copied());
+    }
+    values
+}
+
+/// Replaces all values of the field.
+pub fn write(plan: &mut Plan<'_>, seen: &[Seen<'_>], kind: FieldKind, value: &Json) -> Result<(), Refusal> {
+    replace(plan, seen, kind, Value::encode_json(value))
+}
+
+fn replace(plan: &mut Plan<'_>, seen: &[Seen<'_>], kind: FieldKind, value: Vec<u8>) -> Result<(), Refusal> {
+    plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
+    let own = seen.iter().find(|cell| cell.kind == kind && cell.sub.is_empty());
+    let supersedes = own.map(|cell| cell.state.dots()).unwrap_or_default();
+    plan.push_checked(kind, Change { value: Some(value), supersedes })
+}
+
+/// Writes a contested register that keeps the base of its values. The base can also be the default, or a value of
+/// another type, such as a map from before the schema. Nobody has seen the default if the write `creates` the
+/// document.
+pub fn write_with_base(
+    plan: &mut Plan<'_>,
+    seen: &[Seen<'_>],
+    shown: impl FnOnce() -> Option<Json>,
+    value: &Json,
+    creates: bool,
+) -> Result<(), Refusal> {
+    let (kind, value) = (FieldKind::Contested, Value::encode_json(value));
+    let siblings = values(seen, kind);
+    let converted = match plan.shown_default(is_missing(seen) && !creates) {
+        Some(default) => Some(Value::encode_json(default)),
+        // Of several concurrent values, none is the base.
+        None if siblings.len() > 1 || seen.iter().all(|cell| cell.kind == kind) => None,
+        None => shown().as_ref().map(Value::encode_json),
+    };
+    let value = match converted {
+        Some(old) => {
+            let replaced: Vec<Live<'_>> = seen.iter().flat_map(|cell| &cell.state.live).copied().collect();
+            plan.writer.versioning.converted(plan.writer.id(), &plan.cell_key(kind), &replaced, &old, &value)
+        }
+        None => version(plan, &siblings, &value),
+    };
+    replace(plan, seen, kind, value)
+}
+
+/// Adds the ancestry to a value that replaces entries of the contested register.
+fn version(plan: &Plan<'_>, replaced: &[Live<'_>], value: &[u8]) -> Vec<u8> {
+    plan.writer.versioning.entry(plan.writer.id(), &plan.cell_key(FieldKind::Contested), replaced, value)
+}
+
+/// Writes an `fww` register. The earliest entry stays, because its time decides against concurrent values.
+pub fn write_first(plan: &mut Plan<'_>, seen: &[Seen<'_>], shown: Option<Json>, value: &Json) -> Result<(), Refusal> {
+    let kind = FieldKind::Fww;
+    if shown.is_some_and(|old| old != *value) {
+        return Err(Refusal::AlreadyWritten);
+    }
+    let Some(first) = earliest(&values(seen, kind)).map(|first| first.dot) else {
+        return write(plan, seen, kind, value);
+    };
+    let has_first = |cell: &Seen<'_>| cell.state.live.iter().any(|entry| entry.dot == first);
+    plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind && !has_first(cell)));
+    let mut change = state_of(seen, kind, b"").replace(Value::encode_json(value));
+    change.supersedes.retain(|dot| *dot != first);
+    plan.push_checked(kind, change)
+}
+
+/// Restores several concurrent values of a contested register, the newest first. Only the first op supersedes any
+/// entries, so all values stay.
+pub fn reopen(plan: &mut Plan<'_>, seen: &[Seen<'_>], values: &[Json]) -> Result<(), Refusal> {
+    let kind = FieldKind::Contested;
+    plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
+    let mut superseded = state_of(seen, kind, b"").dots();
+    for value in values.iter().rev() {
+        check_depth(value)?;
+        let change = Change { value: Some(Value::encode_json(value)), supersedes: std::mem::take(&mut superseded) };
+        plan.push_checked(kind, change)?;
+    }
+    Ok(())
+}
+
+/// Writes the latest entry of a cell again, and leaves its siblings. This also serves the marker of a set or a map.
+pub fn renew(plan: &mut Plan<'_>, cell: &Seen<'_>, keeps_base: bool) {
+    let Some(latest) = latest(&cell.state.live) else { return };
+    let supersedes = std::iter::once(latest.dot).chain(cell.state.records.iter().copied()).collect();
+    let value = match cell.kind {
+        FieldKind::Contested if keeps_base => version(plan, &[*latest], based::value(latest.value)),
+        FieldKind::Contested => based::value(latest.value).to_vec(),
+        _ => latest.value.to_vec(),
+    };
+    plan.push_at(cell.key.to_vec(), Some(Change { value: Some(value), supersedes }));
+}
 
 /// The entry that a last-writer register shows.
 pub fn latest<'a, 'b>(live: &'b [Live<'a>]) -> Option<&'b Live<'a>> {
@@ -36,7 +161,7 @@ pub enum Reading {
 }
 
 impl Reading {
-    pub fn into_json(self) -> serde_json::Value {
+    pub fn into_json(self) -> Json {
         match self {
             Reading::One(value) => value.into_json(),
             Reading::Many(values) => values.into_iter().map(Value::into_json).collect(),

@@ -1,63 +1,274 @@
 //! Sets: `gset` and `orset`. Each element is a cell of its own, named by the element's encoded value. The element is in
-//! the set while the cell has a live add. A remove supersedes only the entries that it saw. So a concurrent add wins.
+//! the set while the cell has a live add. A remove supersedes only the entries that it saw, so a concurrent add wins.
+//! A `gset` is stored in the same way, and refuses to remove. The cell without an element is the *marker*, which keeps
+//! an empty set from disappearing.
 //!
-//! A field can contain a list that was written before the field became a set. The elements of this list also belong to
-//! the set. To remove an element of the list, a node writes an entry with the id of the list. This entry hides the
-//! element only in this list. It has no effect on another list that is written concurrently.
+//! A set [continues from](super::field) the elements of the other kind of set, and from the lists that were written
+//! before the field became a set. To remove an element of such a list, a node writes an entry with the id of the list
+//! into the element's cell. So the element stays removed, even if another node adds a different one at the same time.
+//! The entry has no effect on another list that is written concurrently.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value as Json;
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::cell::SUB_BYTES_MAX;
+use super::field::{Kinds, Seen, cell_of, is_missing, state_of};
+use super::kind::FieldKind;
 use super::live::{Change, Live, State};
+use super::plan::{Plan, Refusal, check_depth, check_len};
+use super::value::Value;
+
+/// The elements of a set, including everything that it continues from. They are sorted by value, so that equal sets
+/// give the same array on every node.
+pub fn read(seen: &[Seen<'_>]) -> Json {
+    let cells = || seen.iter().filter(|cell| cell.kind.is_set() && !cell.sub.is_empty());
+    let mut values: Vec<_> =
+        cells().filter(|cell| has(&cell.state)).filter_map(|cell| Value::decode(cell.sub).ok()).collect();
+    let lists = cell_of(seen, FieldKind::Contested).map(lists).unwrap_or_default();
+    if !lists.is_empty() {
+        let mut own: BTreeMap<&[u8], SmallVec<[&State<'_>; 2]>> = BTreeMap::new();
+        cells().for_each(|cell| own.entry(cell.sub).or_default().push(&cell.state));
+        let mut more = BTreeSet::new();
+        for (list, items) in &lists {
+            let ids = [ListId::of_entry(list), ListId::of_value(list.value)];
+            let hides = |state: &&State<'_>| ids.iter().any(|id| is_hidden(state, *id));
+            let is_shown = |item: &Vec<u8>| !own.get(&item[..]).is_some_and(|states| states.iter().any(hides));
+            more.extend(items.iter().map(Value::encode_json).filter(is_shown));
+        }
+        values.extend(more.iter().filter_map(|item| Value::decode(item).ok()));
+    }
+    values.sort_by(Value::compare);
+    values.dedup();
+    values.into_iter().map(Value::into_json).collect()
+}
+
+/// True if a set can continue from this entry of a register.
+pub fn builds_on(entry: &Live<'_>) -> bool {
+    Value::is_list(entry.value)
+}
+
+/// True if a field has only one list. It keeps its order until somebody edits it, even if it is declared as a set.
+pub fn is_plain_list(kinds: &[FieldKind], register: Option<&State<'_>>) -> bool {
+    kinds == [FieldKind::Contested] && register.is_some_and(|register| register.live.len() == 1)
+}
+
+/// What an edit of one element knows about the set. It reads no other element, because a set may have millions.
+#[derive(Debug)]
+pub struct Set<'a> {
+    pub kind: FieldKind,
+    pub live: Kinds,
+    /// The contested cell, if it is live.
+    pub register: Option<State<'a>>,
+}
+
+impl Set<'_> {
+    /// With `is_diff`, it writes no element that the set has already.
+    pub fn add(&self, plan: &mut Plan<'_>, value: &Json, is_diff: bool) -> Result<(), Refusal> {
+        let cell_key = plan.part_key(self.kind, &element(value)?);
+        start(plan, self.kind, self.live.is_empty());
+        let state = plan.state_at(&cell_key);
+        plan.push_at(cell_key, if is_diff { ensure(&state) } else { Some(add(&state)) });
+        Ok(())
+    }
+
+    /// The removal of a missing element writes nothing.
+    pub fn remove(&self, plan: &mut Plan<'_>, value: &Json) -> Result<(), Refusal> {
+        let (Self { kind, live, register }, element) = (self, element(value)?);
+        if *kind == FieldKind::GSet {
+            return Err(Refusal::GrowOnly);
+        }
+        let is_added = |kind: &FieldKind| kind.is_set() && has(&plan.state_at(&plan.part_key(*kind, &element)));
+        let is_listed = || {
+            let lists = register.iter().flat_map(lists).map(|(_, items)| items);
+            let default = plan.shown_default(live.is_empty()).and_then(Json::as_array);
+            lists.chain(default.cloned()).any(|items| items.contains(value))
+        };
+        if !live.iter().any(is_added) && !is_listed() {
+            return Ok(());
+        }
+        let (before, lists) = (plan.out.len(), older_lists(plan, register.as_ref()));
+        drop_element(plan, *kind, &element, &lists, live.contains(&FieldKind::GSet), false);
+        if plan.out.len() > before {
+            start(plan, *kind, live.is_empty());
+        }
+        Ok(())
+    }
+}
+
+/// Writes the whole set `value` to a field that shows the value `shown`. If `named` is given, it writes only the
+/// differences and these elements, and the set still continues from its older values.
+pub fn write(
+    plan: &mut Plan<'_>,
+    seen: &[Seen<'_>],
+    kind: FieldKind,
+    shown: Option<Json>,
+    value: &Json,
+    named: Option<Vec<&Json>>,
+) -> Result<(), Refusal> {
+    let wanted = encoded(value);
+    wanted.iter().try_for_each(|element| check_element(element))?;
+    let mut shown = shown.as_ref().map(encoded).unwrap_or_default();
+    if kind == FieldKind::GSet && !shown.is_subset(&wanted) {
+        return Err(Refusal::GrowOnly);
+    }
+    let continues = named.is_some();
+    let named: BTreeSet<_> = named.into_iter().flatten().map(Value::encode_json).collect();
+    if continues {
+        plan.keep_only(seen, kind);
+        shown.extend(plan.shown_default(is_missing(seen)).map(encoded).unwrap_or_default());
+        start(plan, kind, is_missing(seen));
+    } else {
+        plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
+        plan.push(kind, Some(add(&state_of(seen, kind, b""))));
+    }
+    let lists = older_lists(plan, cell_of(seen, FieldKind::Contested).filter(|_| continues));
+    let has_other_kind = continues && seen.iter().any(|cell| cell.kind.is_set() && cell.kind != kind);
+    let stored = seen.iter().filter(|cell| cell.kind == kind || has_other_kind && cell.kind.is_set());
+    let listed = lists.iter().flat_map(|(_, elements)| elements).map(Vec::as_slice);
+    let old: BTreeSet<&[u8]> = stored.map(|cell| cell.sub).chain(listed).collect();
+    let goes = |element: &&[u8]| !wanted.contains(*element) && (!continues || shown.contains(*element));
+    for element in old.into_iter().filter(|element| !element.is_empty()).filter(goes) {
+        drop_element(plan, kind, element, &lists, has_other_kind, !continues);
+    }
+    for element in wanted.iter().filter(|it| !continues || !shown.contains(*it) || named.contains(*it)) {
+        let cell_key = plan.part_key(kind, element);
+        let change = add(&plan.state_at(&cell_key));
+        plan.push_at(cell_key, Some(change));
+    }
+    Ok(())
+}
+
+/// Removes an element from the cells of the set, and hides it in the lists that have it. See [`remove`].
+fn drop_element(
+    plan: &mut Plan<'_>,
+    kind: FieldKind,
+    element: &[u8],
+    lists: &[List],
+    has_other_kind: bool,
+    rewrites: bool,
+) {
+    if has_other_kind {
+        let other = if kind == FieldKind::GSet { FieldKind::OrSet } else { FieldKind::GSet };
+        let cell_key = plan.part_key(other, element);
+        let state = plan.state_at(&cell_key);
+        plan.push_at(cell_key, has(&state).then(|| state.remove()).flatten());
+    }
+    let cell_key = plan.part_key(kind, element);
+    let lists: Vec<_> = lists.iter().filter(|(_, elements)| elements.contains(element)).map(|it| it.0).collect();
+    // A longer element has no cell.
+    if element.len() <= SUB_BYTES_MAX {
+        let change = remove(&plan.state_at(&cell_key), &lists, rewrites);
+        plan.push_at(cell_key, change);
+    }
+}
+
+/// A list that a set continues from: the id that hides its elements, and its encoded elements.
+type List = (ListId, BTreeSet<Vec<u8>>);
+
+/// The lists in the register, and the default. Another node may be storing the default right now.
+fn older_lists(plan: &Plan<'_>, register: Option<&State<'_>>) -> Vec<List> {
+    let default = plan.default.map(|list| (Value::encode_json(list), encoded(list)));
+    let mut lists = Vec::new();
+    for (entry, items) in register.map(self::lists).unwrap_or_default() {
+        let is_provisional = entry.dot.slot() == plan.writer.me && entry.dot.seq() >= plan.writer.versioning.next_seq;
+        let id = if is_provisional { ListId::of_value(entry.value) } else { ListId::of_entry(&entry) };
+        if default.as_ref().is_none_or(|(default, _)| default != entry.value) {
+            lists.push((id, items.iter().map(Value::encode_json).collect()));
+        }
+    }
+    lists.extend(default.map(|(default, elements)| (ListId::of_value(&default), elements)));
+    lists
+}
+
+/// The lists in a contested register, each with its entry.
+fn lists<'a>(register: &State<'a>) -> Vec<(Live<'a>, Vec<Json>)> {
+    let list = |entry: &Live<'a>| match Value::decode(entry.value).map(Value::into_json) {
+        Ok(Json::Array(items)) => Some((*entry, items)),
+        _ => None,
+    };
+    register.live.iter().filter_map(list).collect()
+}
+
+/// Makes sure that the set exists. A missing one starts from its default.
+fn start(plan: &mut Plan<'_>, kind: FieldKind, is_missing: bool) {
+    if let Some(default) = plan.shown_default(is_missing).filter(|default| default.get(0).is_some()) {
+        plan.continue_from(Value::encode_json(default));
+    }
+    mark(plan, kind);
+}
+
+/// Writes the marker of a set or a map, unless it is there.
+pub fn mark(plan: &mut Plan<'_>, kind: FieldKind) {
+    let cell_key = plan.part_key(kind, b"");
+    let change = ensure(&plan.state_at(&cell_key));
+    plan.push_at(cell_key, change);
+}
+
+fn element(value: &Json) -> Result<Vec<u8>, Refusal> {
+    check_depth(value)?;
+    let element = Value::encode_json(value);
+    check_element(&element).map(|()| element)
+}
+
+fn check_element(element: &[u8]) -> Result<(), Refusal> {
+    check_len("an element", element.len(), SUB_BYTES_MAX)
+}
+
+/// The encoded elements of a list.
+fn encoded(list: &Json) -> BTreeSet<Vec<u8>> {
+    list.as_array().into_iter().flatten().map(Value::encode_json).collect()
+}
+
+// The cell of one element
 
 /// The value of an entry that adds the element. All other entries contain ids of lists.
 const ADDED: &[u8] = b"";
 
 /// Returns true if the element was added to the set. Elements of an earlier list do not count.
-pub fn has(state: &State<'_>) -> bool {
+fn has(state: &State<'_>) -> bool {
     state.live.iter().any(|entry| entry.value == ADDED)
 }
 
 /// Names a list in which an element is hidden.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ListId([u8; 8]);
+pub(super) struct ListId([u8; 8]);
 
 impl ListId {
     /// Names one write of a list.
-    pub fn of_entry(list: &Live<'_>) -> Self {
+    fn of_entry(list: &Live<'_>) -> Self {
         Self(xxh3_64_with_seed(&list.replica.to_bytes(), list.dot.seq()).to_le_bytes())
     }
 
     /// Names all equal lists. Several nodes can store the same default, and version 0.2 wrote only this form.
-    pub fn of_value(list: &[u8]) -> Self {
+    fn of_value(list: &[u8]) -> Self {
         Self(xxh3_64(list).to_le_bytes())
     }
 }
 
 /// Returns true if the element was removed from the list.
-pub fn is_hidden(state: &State<'_>, list: ListId) -> bool {
+fn is_hidden(state: &State<'_>, list: ListId) -> bool {
     state.live.iter().any(|entry| entry.value.as_chunks().0.contains(&list.0))
 }
 
 /// Adds the element, even if it is already in the set. Only a new entry survives a concurrent remove.
-pub fn add(state: &State<'_>) -> Change {
+pub(super) fn add(state: &State<'_>) -> Change {
     state.replace(ADDED.to_vec())
 }
 
 /// Adds the element only if it is missing.
-pub fn ensure(state: &State<'_>) -> Option<Change> {
+pub(super) fn ensure(state: &State<'_>) -> Option<Change> {
     (!has(state)).then(|| add(state))
 }
 
-/// Removes the element from the set, and hides it in `lists`. `None` if nothing changes.
-pub fn remove(state: &State<'_>, lists: &[ListId]) -> Option<Change> {
+/// Removes the element from the set, and hides it in `lists`. With `rewrites`, it does so even if the element is hidden
+/// already, so that it stays hidden after a concurrent removal of the set.
+pub(super) fn remove(state: &State<'_>, lists: &[ListId], rewrites: bool) -> Option<Change> {
     if lists.is_empty() {
         return state.remove();
     }
-    let is_shown = has(state) || lists.iter().any(|list| !is_hidden(state, *list));
-    is_shown.then(|| hide(state, lists))
-}
-
-/// Like [`remove`], also if the element is hidden already. `lists` must not be empty.
-pub fn hide(state: &State<'_>, lists: &[ListId]) -> Change {
-    state.replace(lists.iter().flat_map(|list| list.0).collect())
+    let is_needed = rewrites || has(state) || lists.iter().any(|list| !is_hidden(state, *list));
+    is_needed.then(|| state.replace(lists.iter().flat_map(|list| list.0).collect()))
 }

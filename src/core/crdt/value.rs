@@ -7,8 +7,8 @@ use std::cmp::Ordering;
 
 use serde_json::Value as Json;
 
-use super::assignment::Assignment;
 use super::based;
+use super::counter::Assignment;
 
 /// The maximum size of an encoded value, in bytes. A batch of a few such values still fits a frame.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;

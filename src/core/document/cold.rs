@@ -5,7 +5,7 @@
 
 use super::cell::CellKey;
 use super::packed::Document;
-use super::reading::{self, collaborative_cells};
+use super::reading;
 use crate::clock::ReplicaTable;
 use crate::crdt::collaborative::{Cells, WHOLE_BYTES_MAX};
 use crate::crdt::{FieldKind, json, text};
@@ -34,7 +34,7 @@ fn fields<'a>(document: &'a Document, replica_table: &ReplicaTable) -> Vec<(Fiel
         let Some(key) = next.and_then(|cell| CellKey::decode(cell.key)) else { return found };
         let tag = match FieldKind::from_tag(key.tag) {
             Some(kind @ (FieldKind::Text | FieldKind::Json)) => {
-                found.push((kind, collaborative_cells(&reading::cells(document, key.field, replica_table), kind)));
+                found.push((kind, Cells::of(&reading::cells(document, key.field, replica_table), kind)));
                 key.tag + 1
             }
             _ if key.tag < FieldKind::Text.tag() => FieldKind::Text.tag(),

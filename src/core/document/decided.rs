@@ -3,10 +3,9 @@
 use super::cell::{CellKey, CellRef};
 use super::packed::Document;
 use super::plan::PlannedOp;
-use super::reading::state;
 use crate::clock::ReplicaTable;
-use crate::crdt::FieldKind;
 use crate::crdt::quorum::{Decided, latest, publish};
+use crate::crdt::{FieldKind, State};
 
 /// Plans the op that writes a decision into a document. Returns `None` if the document already has this decision or a
 /// later one.
@@ -17,9 +16,7 @@ pub fn plan_decided(
     decided: &Decided<'_>,
 ) -> Option<PlannedOp> {
     let key = CellKey { field, tag: FieldKind::Quorum.tag(), sub: b"" }.encode();
-    let cell = document.cell(&key).map(|cell| state(cell, replica_table)).unwrap_or_default();
-    let change = publish(&cell, decided)?;
-    Some(PlannedOp { key, value: change.value, supersedes: change.supersedes })
+    Some(publish(&State::at(document, &key, replica_table), decided)?.at(key))
 }
 
 /// Returns the latest decision for each field of the document.
@@ -27,7 +24,7 @@ pub fn all_published<'d>(
     document: &'d Document,
     replica_table: &ReplicaTable,
 ) -> impl Iterator<Item = (&'d str, Decided<'d>)> {
-    decided_cells(document).filter_map(|(field, cell)| Some((field, latest(&state(cell, replica_table).live)?)))
+    decided_cells(document).filter_map(|(field, cell)| Some((field, latest(&State::of(cell, replica_table).live)?)))
 }
 
 /// Returns each cell that holds decisions, with the name of its field.
@@ -41,5 +38,5 @@ pub fn decided_cells(document: &Document) -> impl Iterator<Item = (&str, CellRef
 /// Returns the latest decision for `field` in this document.
 pub fn published<'d>(document: &'d Document, replica_table: &ReplicaTable, field: &str) -> Option<Decided<'d>> {
     let key = CellKey { field, tag: FieldKind::Quorum.tag(), sub: b"" }.encode();
-    latest(&state(document.cell(&key)?, replica_table).live)
+    latest(&State::of(document.cell(&key)?, replica_table).live)
 }

@@ -4,8 +4,8 @@ pub use folkmoot_base::edit::Edit;
 use serde_json::{Map, Value as Json};
 use thiserror::Error;
 
-use super::cell::{CellRef, EntryRef, apply_op};
-use super::infer::expected;
+pub use super::cell::PlannedOp;
+use super::cell::{EntryRef, apply_op};
 use super::packed::Document;
 use super::revision::Revision;
 use super::schema::{FIELDS_MAX, FieldNameError, Schema};
@@ -13,6 +13,7 @@ use crate::clock::{Dot, HybridTime};
 use crate::crdt::FieldKind;
 use crate::crdt::collaborative::EditError;
 use crate::crdt::counter::CountError;
+use crate::crdt::plan::{DEPTH_MAX, Refusal};
 use crate::crdt::text::TextEdit;
 
 /// A write of one document.
@@ -45,23 +46,7 @@ impl Write {
     }
 }
 
-/// An op that has no dot yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlannedOp {
-    /// The encoded cell key.
-    pub key: Vec<u8>,
-    /// `None` stands for a removal.
-    pub value: Option<Vec<u8>>,
-    /// The entries that the op replaces.
-    pub supersedes: Vec<Dot>,
-}
-
 impl PlannedOp {
-    /// Removes all entries of a cell.
-    pub fn removal_of(cell: CellRef<'_>) -> Self {
-        Self { key: cell.key.to_vec(), value: None, supersedes: cell.entries().map(|entry| entry.dot).collect() }
-    }
-
     /// Gives the op this `dot`, and applies the op to a copy of a document. The timestamp is a placeholder, because
     /// callers only need the dots of the copy.
     pub fn try_on(&self, document: &mut Document, dot: Dot) {
@@ -83,7 +68,7 @@ pub enum PlanError {
     #[error(
         "field `{field}` is of type {kind} and takes {wanted}, not {got}: send such a value, or declare another type \
          in the collection's schema",
-        wanted = expected(*kind)
+        wanted = kind.expected()
     )]
     Type {
         /// The name of the field.
@@ -201,6 +186,16 @@ pub enum PlanError {
 }
 
 impl PlanError {
+    pub(super) fn refused(field: String, refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Count(cause) => Self::Count { field, cause },
+            Refusal::GrowOnly => Self::GrowOnly { field },
+            Refusal::AlreadyWritten => Self::AlreadyWritten { field },
+            Refusal::TooLong { what, len, max } => Self::TooLong { field, what, len, max },
+            Refusal::TooDeep => Self::TooDeep { field, max: DEPTH_MAX },
+        }
+    }
+
     pub(super) fn text(field: &str, cause: &EditError) -> Self {
         Self::Text { field: field.to_owned(), cause: cause.to_string() }
     }

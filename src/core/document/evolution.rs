@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value as Json;
 
-use super::infer::{expected, fits};
 use super::schema::{FIELDS_MAX, Field, Schema};
 use crate::crdt::FieldKind::{
     self, Contested, Flag, Fww, GCounter, GSet, Lww, Map, Max, Min, Mv, OrSet, PnCounter, Quorum,
@@ -173,8 +172,8 @@ impl Field {
 
     pub(super) fn check_default(&self, default: &Json) -> Result<(), String> {
         let kind = self.kind;
-        Err(if kind != Contested && !fits(kind, default) {
-            format!("the `default` of a field of type {kind} must be {}", expected(kind))
+        Err(if kind != Contested && !kind.fits(default) {
+            format!("the `default` of a field of type {kind} must be {}", kind.expected())
         } else if kind.is_counter() && !default.is_i64() {
             "the `default` of a counter must be less than 2^63".to_owned()
         } else if kind == Map && default.as_object().is_some_and(|keys| !keys.is_empty()) {

@@ -15,43 +15,6 @@ pub fn infer_key() -> FieldKind {
     FieldKind::Contested
 }
 
-/// Returns true if a field of this kind accepts `json`.
-pub fn fits(kind: FieldKind, json: &Json) -> bool {
-    use FieldKind::*;
-    match kind {
-        Existence => false,
-        PnCounter => json.is_i64(),
-        GCounter => json.is_u64(),
-        GSet | OrSet => json.is_array(),
-        Flag => json.is_boolean(),
-        Max | Min => is_scalar(json) && !json.is_null(),
-        Map => json.is_object(),
-        Text => json.is_string(),
-        Lww | Fww | Mv | Json | Quorum => true,
-        Contested => infer(json) == Contested,
-    }
-}
-
-/// Describes the values that a kind accepts.
-pub fn expected(kind: FieldKind) -> &'static str {
-    use FieldKind::*;
-    match kind {
-        PnCounter => "an integer (signed, 64 bits)",
-        GCounter => "an integer from 0 upwards (64 bits)",
-        GSet | OrSet => "an array",
-        Flag => "true or false",
-        Max | Min => "a number, a string or a boolean",
-        Map => "an object",
-        Text => "a string",
-        Existence | Lww | Fww | Mv | Json | Contested | Quorum => "any JSON",
-    }
-}
-
-/// True unless the value is an array or an object.
-pub fn is_scalar(json: &Json) -> bool {
-    !json.is_array() && !json.is_object()
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -69,7 +32,7 @@ mod tests {
             (json!({"a": {"b": 1}}), FieldKind::Map),
         ] {
             assert_eq!(infer(&json), kind, "{json}");
-            assert!(fits(kind, &json), "{json}");
+            assert!(kind.fits(&json), "{json}");
         }
     }
 }

@@ -3,18 +3,17 @@
 //! After a write, all values of a field have the same type. But concurrent writes can use different types. For example,
 //! one side of a partition writes a text, and the other side writes an object. These values conflict: one is shown,
 //! and the others are its siblings. Counters and sets that continue from an earlier value are the exception, see
-//! [`reading`].
+//! [`crdt::field`](crate::crdt::field).
 
 use smallvec::SmallVec;
 
 use super::cell::CellKey;
 use super::packed::Document;
-use super::reading::{self, continued};
+use super::reading;
 use crate::clock::ReplicaTable;
-use crate::crdt::{FieldKind, State, map};
-
-/// The types that have live entries, in the order of their tags.
-pub type Kinds = SmallVec<[FieldKind; 2]>;
+use crate::crdt::field::{Kinds, Seen, continued};
+use crate::crdt::map::{key_cell, register_cell};
+use crate::crdt::{FieldKind, State};
 
 /// Returns the types of a field. The search jumps from type to type, so the cost does not depend on the size of a set.
 pub fn kinds_of(document: &Document, field: &str) -> Kinds {
@@ -56,8 +55,8 @@ pub fn kind_relation(
     }
 }
 
-fn is_older_value(cell: &reading::Seen<'_>) -> bool {
-    !cell.hidden.is_empty() && !matches!(cell.kind, FieldKind::Text | FieldKind::Json)
+fn is_older_value(cell: &Seen<'_>) -> bool {
+    !cell.hidden.is_empty() && !cell.kind.is_collaborative()
 }
 
 /// Finds the registers that may have siblings of different types, in one pass over the document. Returns their cell
@@ -116,17 +115,8 @@ pub fn contested_cell<'d>(
     key: Option<&str>,
     replica_table: &ReplicaTable,
 ) -> Option<State<'d>> {
-    let kind = FieldKind::Contested;
-    let cell_key = match key {
-        None => CellKey { field, tag: kind.tag(), sub: b"" }.encode(),
-        Some(key) => key_cell(field, kind, key),
-    };
-    document.cell(&cell_key).map(|cell| reading::state(cell, replica_table)).filter(|state| !state.live.is_empty())
-}
-
-/// Returns the cell key under which a map stores `key`.
-pub fn key_cell(field: &str, kind: FieldKind, key: &str) -> Vec<u8> {
-    CellKey { field, tag: FieldKind::Map.tag(), sub: &map::encode_key(kind, key) }.encode()
+    let cell = document.cell(&register_cell(field, FieldKind::Contested, key))?;
+    Some(State::of(cell, replica_table)).filter(|state| !state.live.is_empty())
 }
 
 /// The kinds with live cells under a prefix. `bound` is the prefix with a tag of 0.

@@ -120,7 +120,7 @@ fn edited<'a>(
 }
 
 fn is_collaborative(key: &CellKey<'_>) -> bool {
-    matches!(FieldKind::from_tag(key.tag), Some(FieldKind::Text | FieldKind::Json))
+    FieldKind::from_tag(key.tag).is_some_and(FieldKind::is_collaborative)
 }
 
 /// True for the share of a counter, and for a change of a text or a JSON value.

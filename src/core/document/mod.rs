@@ -3,18 +3,18 @@
 //! A document is a set of *cells*, and the state of a cell is its *entries*. Nodes store and send documents in this
 //! form. Start with [`cell`], then [`page`] (many cells in one allocation), then [`packed`] (many pages, one document).
 //!
-//! A [`schema`] declares the types of the fields, and [`infer`] infers the types of undeclared fields.
-//! [`plan`](plan::plan) turns a write into ops, with the help of `field`. [`decided`] turns the decisions of a quorum
-//! into ops. A [`view`] reads a document by the rules in `reading`. The tests in `story_tests` show all this by example.
+//! A [`schema`] declares the types of the fields, and `infer` infers the types of undeclared fields.
+//! [`plan`](plan::plan) turns a write into ops, and a [`view`] reads a document. For each field, `field` and `reading`
+//! choose the kind, and then call its type in [`crdt`](crate::crdt), which has the rules. [`decided`] turns the
+//! decisions of a quorum into ops. The tests in `story_tests` show all this by example.
+//!
 //! [`expiry`] deletes a document after its time to live. [`collections`] lists the built-in collections, and
 //! [`json`] and [`toml`] read texts from outside. [`evolution`] checks and merges changes of a schema, and `names`
 //! applies renames. A [`path`] names a field, or one key of a map. [`leftovers`] are the cells that outlive a deletion.
-//! A [`Revision`] is a [`patch`], field by field. `anchors` and [`removed_shares`] keep removed texts and counts from
-//! returning. `docs/data/merges.md` states the rules.
+//! A [`Revision`] is a [`patch`], field by field. `docs/data/merges.md` states the rules.
 //!
 //! This layer does not know the node's clock, or which peers are connected.
 
-pub(crate) mod anchors;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod batch;
 pub mod builtin;
@@ -29,7 +29,7 @@ pub(crate) mod edit;
 pub mod evolution;
 pub mod expiry;
 mod field;
-pub mod infer;
+mod infer;
 pub mod json;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod kinds;
@@ -44,7 +44,6 @@ pub mod path;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod plan;
 pub(crate) mod reading;
-pub mod removed_shares;
 mod revision;
 pub mod rule;
 pub mod schema;

@@ -2,7 +2,7 @@
 
 use smallvec::SmallVec;
 
-use super::cell::CellRef;
+use super::cell::{CellRef, Lookup};
 use super::page::{Cells, Page, Place, is_before};
 use super::page_list::PageList;
 
@@ -199,6 +199,12 @@ impl Document {
             1 => Some(0),
             _ => Some(self.pages.partition_point(starts_early).saturating_sub(1)),
         }
+    }
+}
+
+impl Lookup for Document {
+    fn cell(&self, key: &[u8]) -> Option<CellRef<'_>> {
+        Document::cell(self, key)
     }
 }
 

@@ -19,19 +19,17 @@ pub use super::edit::{Edit, PlanError, PlannedOp, Write};
 use super::edit::{as_step, is_partial, is_set};
 use super::expiry::MARK_KEY;
 use super::field::{FieldPlan, Intent, Occasion};
-use super::infer::fits;
 use super::kinds::{contested_cell, kinds_of};
 use super::packed::Document;
-use super::reading::{continues_from, state};
-
 use super::revision::Revision;
 use super::schema::{FIELDS_MAX, Schema, check_field_name};
 use super::view::{EXISTENCE_KEY, exists, for_each_field};
-use crate::clock::{Dot, ReplicaId, ReplicaTable, Slot};
-use crate::crdt::assignment::Share;
+use crate::clock::{Dot, ReplicaTable, Slot};
 use crate::crdt::based::Versioning;
+use crate::crdt::field::continues_from;
+use crate::crdt::plan::Writer;
 use crate::crdt::text::TextEdit;
-use crate::crdt::{FieldKind, Live, Value};
+use crate::crdt::{FieldKind, State, Value, counter};
 
 /// The context that a replica needs to plan a write.
 #[derive(Clone, Copy, Debug)]
@@ -97,7 +95,7 @@ impl<'a> Planner<'a> {
         if !exists(document) {
             return self.create(document, write, out);
         }
-        let mut plan = DocumentPlan { planner: self, occasion: Occasion::default(), intent: Intent::Set, out };
+        let mut plan = DocumentPlan { occasion: self.occasion(false), intent: Intent::Set, out };
         if is_diff {
             plan.intent = Intent::Update;
         }
@@ -132,8 +130,7 @@ impl<'a> Planner<'a> {
         if cleared {
             draft.apply(&out[start..]);
         }
-        let occasion = Occasion { creates: true, is_restore: false };
-        let mut plan = DocumentPlan { planner: self, occasion, intent: Intent::Put, out };
+        let mut plan = DocumentPlan { occasion: self.occasion(true), intent: Intent::Put, out };
         match write {
             Write::Put(fields) => plan.make(&draft.document, fields)?,
             Write::Revision(revision) if revision.creates => plan.revise(&draft.document, revision)?,
@@ -155,15 +152,13 @@ impl<'a> Planner<'a> {
         out.extend(cells().map(PlannedOp::removal_of));
         // The nodes delete many such documents themselves, and nobody counts in them afterwards.
         if collections::find(self.collection()).is_none() {
-            self.copy_shares(document, cells().map(|cell| cell.key), None, out);
+            out.extend(counter::copies_of_removed(document, &self.writer(), cells().map(|cell| cell.key)));
         }
     }
 
     fn write_existence(self, document: &Document, out: &mut Vec<PlannedOp>) {
-        let key = EXISTENCE_KEY.to_vec();
-        let state = document.cell(&key).map(|cell| state(cell, self.replica_table)).unwrap_or_default();
-        let change = state.replace(Value::Null.encode());
-        out.push(PlannedOp { key, value: change.value, supersedes: change.supersedes });
+        let state = document.cell(EXISTENCE_KEY).map(|cell| State::of(cell, self.replica_table)).unwrap_or_default();
+        out.push(state.replace(Value::Null.encode()).at(EXISTENCE_KEY.to_vec()));
     }
 
     /// A put usually names everything, and wins over a concurrent deletion.
@@ -184,21 +179,19 @@ impl<'a> Planner<'a> {
         collection_of(self.versioning.document)
     }
 
-    /// The id of this replica.
-    pub(super) fn id(&self) -> ReplicaId {
-        *self.replica_table.id(self.me)
+    fn occasion(self, creates: bool) -> Occasion<'a> {
+        Occasion { schema: self.schema, drafts: self.drafts, writer: self.writer(), creates, is_restore: false }
     }
 
-    /// A copy of a share, for an assignment or a removal.
-    pub(super) fn copy_of(&self, kind: FieldKind, share: &Live<'_>) -> Share {
-        Share::copy(kind, share, self.id(), self.versioning.next_seq)
+    fn writer(self) -> Writer<'a> {
+        let Self { replica_table, me, versioning, saves_room, .. } = self;
+        Writer { replica_table, me, versioning, saves_room }
     }
 }
 
 /// Plans the fields of one write, and appends their ops to `out`.
 struct DocumentPlan<'p> {
-    planner: Planner<'p>,
-    occasion: Occasion,
+    occasion: Occasion<'p>,
     intent: Intent<'p>,
     out: &'p mut Vec<PlannedOp>,
 }
@@ -209,7 +202,7 @@ impl DocumentPlan<'_> {
         // Unchanged fields do not count towards the limit. So a document that was read can always be written back.
         let (mut written, intent) = (0, self.intent);
         let mut present = BTreeMap::new();
-        for_each_field(document, self.planner.replica_table, |name, seen| drop(present.insert(name, seen)));
+        for_each_field(document, self.occasion.writer.replica_table, |name, seen| drop(present.insert(name, seen)));
         for (name, value) in fields {
             check_field_name(name)?;
             let (seen, before) = (present.remove(name.as_str()).unwrap_or_default(), self.out.len());
@@ -259,7 +252,7 @@ impl DocumentPlan<'_> {
         if apart {
             return edits.iter().try_for_each(|edit| self.edit(document, edit));
         }
-        let (start, mut draft) = (self.out.len(), Draft::new(self.planner.me, document));
+        let (start, mut draft) = (self.out.len(), Draft::new(self.occasion.writer.me, document));
         self.edit_in_turn(&mut draft, edits)?;
         draft.merge(start, self.out);
         Ok(())
@@ -268,7 +261,7 @@ impl DocumentPlan<'_> {
     /// A field may still have a value from before its type was declared. A partial edit, such as `incr` or `add`,
     /// needs that value in the declared type. So this function first adds a `set` that converts the value.
     fn with_conversions<'e>(&mut self, document: &Document, edits: &'e [Edit]) -> Result<Cow<'e, [Edit]>, PlanError> {
-        if !edits.iter().any(|edit| is_partial(edit) && self.planner.schema.field(edit.field()).is_some()) {
+        if !edits.iter().any(|edit| is_partial(edit) && self.occasion.schema.field(edit.field()).is_some()) {
             return Ok(Cow::Borrowed(edits));
         }
         let mut names = BTreeSet::new();
@@ -286,7 +279,7 @@ impl DocumentPlan<'_> {
     }
 
     fn converted(&mut self, document: &Document, edit: &Edit) -> Result<Option<Json>, PlanError> {
-        let (name, Planner { schema, replica_table, .. }) = (edit.field(), self.planner);
+        let (name, Occasion { schema, writer, .. }) = (edit.field(), self.occasion);
         // A text starts from its older value by itself.
         let Some(declared) = schema.field(name).filter(|it| is_partial(edit) && it.kind != FieldKind::Text) else {
             return Ok(None);
@@ -295,13 +288,13 @@ impl DocumentPlan<'_> {
         if live.is_empty() || live.contains(&declared.kind) {
             return Ok(None);
         }
-        let register = contested_cell(document, name, None, replica_table);
+        let register = contested_cell(document, name, None, writer.replica_table);
         if live.iter().all(|kind| continues_from(declared.kind, *kind, register.as_ref())) {
             return Ok(None);
         }
         let field = self.field(document, name);
         match field.shown(&field.cells()) {
-            Some(value) if !fits(declared.kind, &value) => Err(field.misfit(declared.kind, &value)),
+            Some(value) if !declared.kind.fits(&value) => Err(field.misfit(declared.kind, &value)),
             value => Ok(value),
         }
     }
@@ -366,9 +359,7 @@ impl DocumentPlan<'_> {
     }
 
     fn field<'f>(&'f mut self, document: &'f Document, name: &'f str) -> FieldPlan<'f> {
-        let Self { planner, occasion, .. } = *self;
-        let declared = planner.schema.field(name).copied();
-        FieldPlan { name, key: None, declared, map: None, document, occasion, planner, out: self.out }
+        FieldPlan::new(document, name, &self.occasion, self.out)
     }
 }
 

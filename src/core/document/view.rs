@@ -10,13 +10,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::cell::{CellKey, CellRef, FIELD_BYTES_MAX, is_removed_shares};
 use super::expiry::is_expired;
 use super::packed::Document;
-use super::reading::{self, Seen, in_use, keys};
+use super::path;
+use super::reading::{self, in_use};
 use super::schema::{Field, Schema};
-use super::{path, removed_shares};
 use crate::clock::{Dot, ReplicaTable};
-use crate::crdt::assignment::Assignment;
+use crate::crdt::field::Seen;
 use crate::crdt::value::integer_to_json;
-use crate::crdt::{FieldKind, Live, NoBase, Value, based};
+use crate::crdt::{FieldKind, Live, NoBase, Value, based, counter, map};
 
 /// A read reserves room for this many fields at its start.
 const FIELDS_EXPECTED: usize = 16;
@@ -135,7 +135,7 @@ impl DocumentView {
     fn add_siblings(&mut self, name: &str, seen: &[Seen<'_>], used: &Field, replica_table: &ReplicaTable) {
         let mut values = reading::siblings(seen, used);
         if used.kind == FieldKind::Map {
-            for (key, seen) in keys(seen) {
+            for (key, seen) in map::keys(seen) {
                 if let Some(used) = in_use(&seen, used.of_key().as_ref()) {
                     self.add_siblings(&format!("{name}.{key}"), &seen, &used, replica_table);
                 }
@@ -153,12 +153,11 @@ impl DocumentView {
         if !may_add_up && values.iter().all(|(_, value)| value == newest) {
             return;
         }
-        if reading::is_assigned(seen, used) {
+        if counter::is_assigned(seen, used.kind) {
             self.assigned.push(name.to_owned());
             // Each sibling shows its count. So whoever chooses one keeps the increments since then.
             for (entry, value) in &mut values {
-                let count = Assignment::decode(entry.value).map(|it| reading::count_from(seen, &it));
-                *value = count.map_or(value.take(), integer_to_json);
+                *value = counter::count_if_won(seen, entry).map_or(value.take(), integer_to_json);
             }
         }
         let (base, no_base) = (base.clone().and_then(Result::ok), base.and_then(Result::err));
@@ -255,7 +254,7 @@ pub fn etag(document: &Document, replica_table: &ReplicaTable) -> u64 {
     };
     // Copies of removed shares count only if the value depends on them. So freeing them changes no tag.
     let is_needless =
-        |cell: &CellRef<'_>| is_removed_shares(cell.key) && removed_shares::is_needless(document, *cell, replica_table);
+        |cell: &CellRef<'_>| is_removed_shares(cell.key) && counter::is_needless(document, *cell, replica_table);
     let cells = document.live_cells().filter(|cell| !is_needless(cell));
     let dots = cells.flat_map(|cell| cell.valued()).map(|entry| entry.dot);
     dots.fold(0, |sum: u64, dot| sum.wrapping_add(hash(dot)))

@@ -23,7 +23,7 @@ use super::{Mutant, Now};
 use crate::clock::{Dot, Slot};
 use crate::crdt::{Value, counter};
 use crate::document::codec::encode_serde;
-use crate::document::{Address, CellRef, PlannedOp, removed_shares};
+use crate::document::{Address, PlannedOp};
 
 /// The key of the row with the [`StoppedReplicas`].
 pub(super) const STOPPED: &[u8] = b"estate";
@@ -140,7 +140,8 @@ impl Inheritance {
         planned: &mut [(&Address, PlannedOp)],
         cx: &mut Context<'_>,
     ) -> Result<(), WriteError> {
-        if !planned.iter().any(|(_, op)| op.value.as_deref().is_some_and(Value::is_count)) {
+        let is_share = |op: &PlannedOp| op.value.as_deref().is_some_and(Value::is_count);
+        if !planned.iter().any(|(_, op)| is_share(op)) {
             return Ok(());
         }
         if self.has_stopped {
@@ -158,21 +159,9 @@ impl Inheritance {
         let replaced = planned.iter().flat_map(|(_, op)| op.supersedes.iter().copied());
         let mut replaced = BTreeSet::from_iter(replaced.filter(is_inherited));
         // Only the last op on a cell may take them, because the plans of later ops would not know of it.
-        for (address, op) in planned.iter_mut().rev() {
-            let Some(share) = op.value.as_mut().filter(|value| Value::is_count(value)) else { continue };
+        for (address, op) in planned.iter_mut().rev().filter(|(_, op)| is_share(op)) {
             let Some(document) = cx.state.document(address.as_str()) else { continue };
-            // The copies of removed shares name their replicas. They would not count against the heir's share.
-            let is_free = |cell: &CellRef<'_>| {
-                cell.valued().any(|entry| is_inherited(&entry.dot)) && !removed_shares::exist_for(document, &op.key)
-            };
-            let Some(cell) = document.cell(&op.key).filter(is_free) else { continue };
-            for entry in cell.valued().filter(|entry| is_inherited(&entry.dot) && replaced.insert(entry.dot)) {
-                if let Some(sum) = entry.value.and_then(|inherited| counter::add_shares(share, inherited)) {
-                    *share = sum;
-                    op.supersedes.push(entry.dot);
-                    cx.out.tally.shares_inherited += 1;
-                }
-            }
+            cx.out.tally.shares_inherited += counter::take_over(op, document, is_inherited, &mut replaced);
         }
         Ok(())
     }

@@ -13,7 +13,6 @@ use super::members::Membership;
 use super::members::fence::FenceState;
 use super::{Incident, Mutant, growth};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
-use crate::crdt::assignment::Assignment;
 use crate::crdt::based::{self, Tips, Versioning};
 use crate::crdt::{counter, register};
 use crate::document::batch::{BATCH_BYTES_MAX, Dots, OPS_MAX, OpRef};
@@ -218,12 +217,8 @@ impl Basis<'_> {
 
     /// For the planted bug `CounterSetByDifference`: the increment that replaces an assignment in the write `n`.
     fn by_difference(&self, n: usize, op: &PlannedOp) -> Option<PlannedOp> {
-        let wanted = Assignment::decode(op.value.as_ref()?).filter(|it| !it.seen.is_empty())?.value;
         let seen = reading::cells((self.target)(n).0?, CellKey::decode(&op.key)?.field, self.replica_table);
-        let cell = seen.iter().find(|cell| cell.kind.is_counter())?;
-        let by = wanted - reading::count(&seen, cell.kind);
-        let change = counter::own_share(&cell.state, *self.replica_table.id(self.me), by);
-        Some(PlannedOp { key: cell.key.to_vec(), value: change.value, supersedes: change.supersedes })
+        counter::by_difference(op, &seen, *self.replica_table.id(self.me))
     }
 }
 
@@ -405,7 +400,7 @@ impl LocalWrites {
 }
 
 fn with_stable_base(address: &Address, op: &PlannedOp, cx: &Context<'_>) -> Option<Vec<u8>> {
-    let state = reading::state(cx.state.document(address.as_str())?.cell(&op.key)?, &cx.state.replica_table);
+    let state = crate::crdt::State::of(cx.state.document(address.as_str())?.cell(&op.key)?, &cx.state.replica_table);
     let replaced = register::latest(&state.live)?;
     based::with_stable_base(op.value.as_ref()?, replaced, cx.membership.overview().stable.covers(replaced.dot))
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use folkmoot_base::metrics::{Metric, Ranking, Summary};
 use folkmoot_core::crdt::FieldKind;
-use folkmoot_core::document::kinds::key_cell;
+use folkmoot_core::crdt::map::key_cell;
 use folkmoot_core::document::{Document, Edit};
 use folkmoot_core::engine::{Mutant, Now, Replica};
 use serde_json::{Map, Value as Json, json};

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Property;
-use folkmoot_core::document::infer::fits;
 use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit, Schema};
 use serde_json::{Map, Value as Json};
@@ -150,7 +149,7 @@ impl Writer<'_> {
 
 /// The type in which a field stores each entry of `value` separately. `None` if it stores `value` as a whole.
 fn container(schema: &Schema, field: &str, value: &Json) -> Option<FieldKind> {
-    match schema.field(field).map(|field| field.kind).filter(|kind| fits(*kind, value)) {
+    match schema.field(field).map(|field| field.kind).filter(|kind| kind.fits(value)) {
         Some(kind) => Some(kind).filter(|kind| kind.is_set() || *kind == FieldKind::Map),
         None => value.is_object().then_some(FieldKind::Map),
     }

@@ -7,7 +7,6 @@ use folkmoot_core::conflict::detect::within;
 use folkmoot_core::conflict::variables::Spent;
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Property;
-use folkmoot_core::document::infer::{expected, fits};
 use folkmoot_core::document::schema::{EMBEDDING_FIELDS, line_of};
 use folkmoot_core::document::{Address, DocumentView, Field, Schema, SchemaError, builtin, collections, path};
 use folkmoot_core::engine::schemas::{COLLECTION as SCHEMAS, DEFINITION, Origin};
@@ -163,9 +162,9 @@ impl Trial {
 }
 
 fn misfit(path: &str, field: &Field, value: &Json) -> Option<String> {
-    if field.kind == FieldKind::Contested || fits(field.kind, value) {
+    if field.kind == FieldKind::Contested || field.kind.fits(value) {
         return None;
     }
     let shown: String = value.to_string().chars().take(60).collect();
-    Some(format!("`{path}` is {shown}, but the type {} takes {}", field.kind, expected(field.kind)))
+    Some(format!("`{path}` is {shown}, but the type {} takes {}", field.kind, field.kind.expected()))
 }

@@ -8,7 +8,7 @@ use smallvec::smallvec;
 use super::{Conflicts, Context, Documents, Finding, MAILBOXES, REPEATS, collection_of};
 use crate::clock::Dot;
 use crate::conflict::dispute::COLLECTION as DISPUTES;
-use crate::crdt::collaborative::Cells;
+use crate::crdt::collaborative::{Cells, anchors};
 use crate::crdt::{FieldKind, Live, State, Value, json, map};
 use crate::document::view::print_dot;
 use crate::document::{CellKey, EntryRef, Sibling, path, reading};
@@ -87,7 +87,7 @@ impl Conflicts {
             rule: REMOVED.to_owned(),
             policy: None,
         };
-        let entries: Vec<Entry> = reading::overruled_edits(&seen, is_new).into_iter().map(entry).collect();
+        let entries: Vec<Entry> = anchors::overruled_edits(&seen, is_new).into_iter().map(entry).collect();
         for entry in entries {
             self.ledger.enter(entry, &mut self.rows);
             cx.out.commit.touch();

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use super::State;
 use crate::clock::{Dot, HybridTime};
+use crate::crdt::collaborative::anchors;
 use crate::crdt::{FieldKind, based, map};
 use crate::document::kinds::{KindRelation, kind_relation};
 use crate::document::view::EXISTENCE_KEY;
-use crate::document::{CellKey, CellRef, Document, anchors, path};
+use crate::document::{CellKey, CellRef, Document, path};
 
 /// A value of a register that had several values at once.
 #[derive(Clone, Debug)]

@@ -14,10 +14,13 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::Value as Json;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::reading::{Seen, state_of};
-use crate::crdt::{FieldKind, Live, Value};
+use super::{CHANGES, CellChange, Cells};
+use crate::crdt::field::{Seen, state_of};
+use crate::crdt::plan::Plan;
+use crate::crdt::{Change, FieldKind, Live, State, Value, json, text};
 
 /// The `sub` of the cell with the anchors.
 pub const ANCHORS: &[u8] = b"@";
@@ -27,7 +30,7 @@ pub const TIES: &[u8] = b"&";
 /// overruled, and go to the ledger.
 const IDS_MAX: usize = 256;
 
-pub(super) fn encode(ids: &BTreeSet<u64>) -> Vec<u8> {
+fn encode(ids: &BTreeSet<u64>) -> Vec<u8> {
     Value::Bytes(ids.iter().take(IDS_MAX).copied().flat_map(u64::to_le_bytes).collect()).encode()
 }
 
@@ -57,8 +60,13 @@ pub(super) fn of_older_value(seen: &[Seen<'_>], kind: FieldKind) -> Option<u64> 
     hashes.reduce(u64::wrapping_add).map(|id| id | 1)
 }
 
+/// True if this cell has the ties of a value. Call [`hide`] before you read such a value.
+pub fn has_ties(cell: &Seen<'_>) -> bool {
+    cell.kind.is_collaborative() && cell.sub == TIES
+}
+
 /// Hides the edits whose anchors were removed, and an older value that the edits contain.
-pub(super) fn hide(seen: &mut [Seen<'_>], kind: FieldKind) {
+pub fn hide(seen: &mut [Seen<'_>], kind: FieldKind) {
     let ties = state_of(seen, kind, TIES).live;
     let anchors: BTreeSet<u64> = state_of(seen, kind, ANCHORS).live.iter().flat_map(ids).collect();
     let older = of_older_value(seen, kind);
@@ -74,4 +82,55 @@ pub(super) fn hide(seen: &mut [Seen<'_>], kind: FieldKind) {
         cell.hidden.extend(cell.state.live.iter().filter(|entry| hides(entry)));
         cell.state.live.retain(|entry| !hides(entry));
     }
+}
+
+/// Adds an anchor or a tie with these ids to `changes`. Removes the ties of writers that have no entry left.
+pub(super) fn tie(
+    plan: &Plan<'_>,
+    seen: &[Seen<'_>],
+    kind: FieldKind,
+    mut ids: BTreeSet<u64>,
+    writes_anchor: bool,
+    changes: &mut Vec<CellChange>,
+) {
+    let (me, cells) = (plan.writer.id(), Cells::of(seen, kind));
+    let is_replaced = |entry: &Live<'_>| changes.iter().any(|(_, change)| change.supersedes.contains(&entry.dot));
+    let left = || cells.snapshots.live.iter().chain(&cells.changes.live).filter(|entry| !is_replaced(entry));
+    let (anchors, ties) = (state_of(seen, kind, ANCHORS), state_of(seen, kind, TIES));
+    let is_over = |tie: &&Live<'_>| tie.replica == me || left().all(|entry| entry.replica != tie.replica);
+    let mut supersedes: Vec<_> = ties.live.iter().filter(is_over).map(|tie| tie.dot).collect();
+    if writes_anchor {
+        if ids.is_empty() {
+            ids.insert(plan.writer.versioning.new_id(me, plan.name.as_bytes()) & !1);
+        }
+        changes.push((ANCHORS, anchors.replace(encode(&ids))));
+        changes.extend((!supersedes.is_empty()).then_some((TIES, Change { value: None, supersedes })));
+        return;
+    }
+    // The anchors are in other cells, so they stay. But no node applies the edit before them (rule R1).
+    let older = seen.iter().filter(|cell| cell.kind != kind).flat_map(|it| it.state.live.iter().chain(&it.hidden));
+    supersedes.extend(anchors.live.iter().chain(older.take(1)).map(|entry| entry.dot).chain(ties.records));
+    changes.push((TIES, Change { value: Some(encode(&ids)), supersedes }));
+}
+
+/// The edits of a `text` or `json` field that lost against a removal. Each comes with its newest entry, and with the
+/// value that it gave. Of a large text, only the inserted parts are left.
+pub fn overruled_edits<'a>(seen: &[Seen<'a>], is_wanted: impl Fn(&Live<'_>) -> bool) -> Vec<(Live<'a>, Json)> {
+    let mut edits = Vec::new();
+    for ties in seen.iter().filter(|cell| has_ties(cell)) {
+        let hidden = |sub: &[u8]| {
+            let cell = seen.iter().find(|cell| cell.kind == ties.kind && cell.sub == sub);
+            State { live: cell.iter().flat_map(|cell| cell.hidden.iter().copied()).collect(), ..State::default() }
+        };
+        let Some(newest) = ties.hidden.iter().max_by_key(|tie| tie.rank()).filter(|tie| is_wanted(tie)) else {
+            continue;
+        };
+        let cells = Cells { snapshots: hidden(b""), changes: hidden(CHANGES), ..Cells::default() };
+        let value = match ties.kind {
+            FieldKind::Text => text::read(&cells).or_else(|| Some(text::inserted(&cells).into())),
+            _ => json::read(&cells),
+        };
+        edits.push((*newest, value.unwrap_or_default()));
+    }
+    edits
 }

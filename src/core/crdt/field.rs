@@ -1,0 +1,96 @@
+//! The cells of one field, or of one key of a map. Every type reads this form, and plans its writes on it.
+//!
+//! A field can have cells of several kinds, because two nodes inferred different types, or because the schema changed.
+//! Usually these values conflict. But a [`counter`] and a [`set`] *continue* from the other kind of their family, and
+//! from a fitting value in the contested register. That value stays in its own cell, so it counts once, however many
+//! nodes build on it.
+
+use smallvec::SmallVec;
+
+use super::kind::FieldKind;
+use super::live::{Live, State};
+use super::value::Value;
+use super::{counter, set};
+
+/// A cell of a known kind. `sub` is the part of its key that depends on the kind.
+#[derive(Clone, Debug)]
+pub struct Seen<'a> {
+    pub kind: FieldKind,
+    pub sub: &'a [u8],
+    /// The whole encoded key.
+    pub key: &'a [u8],
+    pub state: State<'a>,
+    /// Entries with a value that readers ignore: see [`anchors`](super::collaborative::anchors).
+    pub hidden: Vec<Live<'a>>,
+    /// For a counter, the packed entries with the copies of its removed shares.
+    pub(super) removed: &'a [u8],
+}
+
+impl<'a> Seen<'a> {
+    pub fn new(kind: FieldKind, sub: &'a [u8], key: &'a [u8], state: State<'a>) -> Self {
+        Self { kind, sub, key, state, hidden: Vec::new(), removed: &[] }
+    }
+}
+
+/// The kinds that have live entries, in the order of their tags.
+pub type Kinds = SmallVec<[FieldKind; 2]>;
+
+pub fn live_kinds(seen: &[Seen<'_>]) -> Kinds {
+    let mut kinds = Kinds::new();
+    for cell in seen.iter().filter(|cell| !cell.state.live.is_empty()) {
+        if kinds.last() != Some(&cell.kind) {
+            kinds.push(cell.kind);
+        }
+    }
+    kinds
+}
+
+/// True if readers see no entry of the field.
+pub fn is_missing(seen: &[Seen<'_>]) -> bool {
+    seen.iter().all(|cell| cell.state.live.is_empty())
+}
+
+/// Returns the state of the cell that holds a whole value of type `kind`. Cells of set elements and map keys are
+/// ignored. Returns `None` if the cell has no live entries.
+pub fn cell_of<'s, 'a>(seen: &'s [Seen<'a>], kind: FieldKind) -> Option<&'s State<'a>> {
+    let found = seen.iter().find(|cell| cell.kind == kind && cell.sub.is_empty());
+    found.map(|cell| &cell.state).filter(|state| !state.live.is_empty())
+}
+
+/// The state of one cell, with its removal records. Empty if there is no such cell.
+pub fn state_of<'a>(seen: &[Seen<'a>], kind: FieldKind, sub: &[u8]) -> State<'a> {
+    let found = seen.iter().find(|cell| cell.kind == kind && cell.sub == sub);
+    found.map(|cell| cell.state.clone()).unwrap_or_default()
+}
+
+/// Returns the counter or set that continues from all other kinds, or `None` if the kinds conflict. `kinds` must be
+/// sorted by tag. `register` is the contested cell, if it is live.
+pub fn continued(kinds: &[FieldKind], register: Option<&State<'_>>) -> Option<FieldKind> {
+    let (kind, rest) = match kinds {
+        [rest @ .., kind, FieldKind::Contested] => (*kind, rest),
+        [rest @ .., kind] => (*kind, rest),
+        [] => return None,
+    };
+    let alike = |other: &FieldKind| continues_from(kind, *other, register);
+    (rest.iter().all(alike) && kinds.last().is_some_and(alike)).then_some(kind)
+}
+
+/// Returns true if a field of type `kind` includes the live entries of type `other` in its value. `register` is the
+/// contested cell, if it is live.
+pub fn continues_from(kind: FieldKind, other: FieldKind, register: Option<&State<'_>>) -> bool {
+    match other {
+        _ if other == kind => true,
+        FieldKind::Contested => register.and_then(last_written).is_some_and(|last| builds_on(kind, last)),
+        _ => kind.is_counter() && other.is_counter() || kind.is_set() && other.is_set(),
+    }
+}
+
+/// True if a field of this kind can continue from this entry of the contested register.
+pub fn builds_on(kind: FieldKind, entry: &Live<'_>) -> bool {
+    kind.is_counter() && counter::builds_on(kind, entry) || kind.is_set() && set::builds_on(entry)
+}
+
+/// The stored default of a counter has the form of a share, and loses even against an earlier value.
+pub fn last_written<'s, 'a>(register: &'s State<'a>) -> Option<&'s Live<'a>> {
+    register.live.iter().max_by_key(|entry| (!Value::is_count(entry.value), entry.rank()))
+}

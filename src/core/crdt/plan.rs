@@ -1,0 +1,139 @@
+//! What a type uses to write one field: it looks up cells, and appends ops.
+
+use serde_json::Value as Json;
+
+use super::based::Versioning;
+use super::cell::{CellKey, Lookup, PlannedOp};
+use super::counter::{self, CountError};
+use super::field::{Seen, builds_on, cell_of, continues_from};
+use super::kind::FieldKind;
+use super::live::{Change, State};
+use super::map;
+use super::value::{VALUE_BYTES_MAX, within_depth};
+use crate::clock::{ReplicaId, ReplicaTable, Slot};
+
+/// The maximum nesting depth of a value. Every common JSON parser accepts more.
+pub const DEPTH_MAX: usize = 64;
+
+/// The replica that writes, and its transaction.
+#[derive(Clone, Copy, Debug)]
+pub struct Writer<'a> {
+    pub replica_table: &'a ReplicaTable,
+    pub me: Slot,
+    pub versioning: Versioning<'a>,
+    /// If true, a removal leaves no copies of shares.
+    pub saves_room: bool,
+}
+
+impl Writer<'_> {
+    pub fn id(&self) -> ReplicaId {
+        *self.replica_table.id(self.me)
+    }
+}
+
+/// The reason why a type refuses a write. The caller adds the name of the field, and drops the ops of the write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    Count(CountError),
+    GrowOnly,
+    AlreadyWritten,
+    TooLong { what: &'static str, len: usize, max: usize },
+    TooDeep,
+}
+
+/// The write of one field, or of one key of a map.
+#[derive(Debug)]
+pub struct Plan<'p> {
+    pub name: &'p str,
+    /// The map key, if this plan writes one key of a map.
+    pub key: Option<&'p str>,
+    /// The value that readers see while the field is missing.
+    pub default: Option<&'p Json>,
+    pub document: &'p dyn Lookup,
+    pub writer: &'p Writer<'p>,
+    pub out: &'p mut Vec<PlannedOp>,
+}
+
+impl<'p> Plan<'p> {
+    /// The default, if readers see it.
+    pub(super) fn shown_default(&self, is_missing: bool) -> Option<&'p Json> {
+        self.default.filter(|_| is_missing)
+    }
+
+    /// The key of the cell that holds a whole value of this kind.
+    pub(super) fn cell_key(&self, kind: FieldKind) -> Vec<u8> {
+        map::register_cell(self.name, kind, self.key)
+    }
+
+    /// The key of the cell for a part of the value, such as an element of a set.
+    pub(super) fn part_key(&self, kind: FieldKind, sub: &[u8]) -> Vec<u8> {
+        CellKey { field: self.name, tag: kind.tag(), sub }.encode()
+    }
+
+    pub(super) fn state_at(&self, cell_key: &[u8]) -> State<'p> {
+        State::at(self.document, cell_key, self.writer.replica_table)
+    }
+
+    pub(super) fn push(&mut self, kind: FieldKind, change: Option<Change>) {
+        self.push_at(self.cell_key(kind), change);
+    }
+
+    pub(super) fn push_checked(&mut self, kind: FieldKind, change: Change) -> Result<(), Refusal> {
+        check_change(&change)?;
+        self.push(kind, Some(change));
+        Ok(())
+    }
+
+    pub(super) fn push_at(&mut self, key: Vec<u8>, change: Option<Change>) {
+        if let Some(change) = change {
+            self.out.push(change.at(key));
+        }
+    }
+
+    /// Stores a default as the value that a counter or a set [continues from](super::field). So it counts once, even if
+    /// several nodes store it.
+    pub(super) fn continue_from(&mut self, default: Vec<u8>) {
+        self.push(FieldKind::Contested, Some(State::default().replace(default)));
+    }
+
+    /// Removes the values that do not count for a field of type `kind`.
+    pub fn keep_only(&mut self, seen: &[Seen<'_>], kind: FieldKind) {
+        let is_other = |cell: &&Seen<'_>| cell.kind != FieldKind::Contested && !continues_from(kind, cell.kind, None);
+        self.remove_cells(seen.iter().filter(is_other));
+        let register = cell_of(seen, FieldKind::Contested).into_iter().flat_map(|register| &register.live);
+        let supersedes: Vec<_> = register.filter(|it| !builds_on(kind, it)).map(|it| it.dot).collect();
+        if !supersedes.is_empty() {
+            self.push(FieldKind::Contested, Some(Change { value: None, supersedes }));
+        }
+    }
+
+    /// Removes cells of any kind. The counters among them leave copies of their shares.
+    pub fn remove_cells<'s, 'd: 's>(&mut self, cells: impl Iterator<Item = &'s Seen<'d>>) {
+        let before = self.out.len();
+        cells.for_each(|cell| self.remove_cell(cell));
+        if self.out.len() > before {
+            let removed = self.out[before..].iter().map(|op| &op.key[..]);
+            let copies = counter::copies_of_removed(self.document, self.writer, removed);
+            self.out.extend(copies);
+        }
+    }
+
+    pub(super) fn remove_cell(&mut self, cell: &Seen<'_>) {
+        let mut supersedes = cell.state.dots();
+        supersedes.extend(cell.hidden.iter().map(|entry| entry.dot));
+        let has_value = !cell.state.live.is_empty() || !cell.hidden.is_empty();
+        self.push_at(cell.key.to_vec(), has_value.then_some(Change { value: None, supersedes }));
+    }
+}
+
+pub fn check_depth(value: &Json) -> Result<(), Refusal> {
+    if within_depth(value, DEPTH_MAX) { Ok(()) } else { Err(Refusal::TooDeep) }
+}
+
+pub(super) fn check_change(change: &Change) -> Result<(), Refusal> {
+    check_len("a value", change.value.as_ref().map_or(0, Vec::len), VALUE_BYTES_MAX)
+}
+
+pub(super) fn check_len(what: &'static str, len: usize, max: usize) -> Result<(), Refusal> {
+    if len <= max { Ok(()) } else { Err(Refusal::TooLong { what, len, max }) }
+}
