@@ -304,9 +304,9 @@ pub mod quorum {
     pub use folkmoot_base::lease::LeaseState;
     pub use folkmoot_base::lock::{LockError, QuorumError};
     #[cfg(feature = "node")]
-    pub use folkmoot_core::engine::consensus::lock::RequestId;
+    pub use folkmoot_core::engine::paxos::lock::RequestId;
     #[cfg(feature = "node")]
-    pub use folkmoot_core::engine::consensus::{Decision, Take};
+    pub use folkmoot_core::engine::paxos::{Decision, Take};
     #[cfg(feature = "node")]
     pub use folkmoot_fleet::deciding::DecideError;
     #[cfg(feature = "node")]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, Edit, Patch, Revision, Write};
-use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, Waiter};
+use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, Waiter};
 use folkmoot_core::engine::{Awaited, Replica, schemas};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::{self, Amounts, Capacities};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use folkmoot_core::engine::checkpoint::Mark;
-use folkmoot_core::engine::consensus::Registers;
+use folkmoot_core::engine::paxos::Registers;
 
 use super::oracle::checkpoints::{check_chain, check_restores};
 use super::rng::Rng;

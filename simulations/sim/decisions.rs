@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use folkmoot_core::crdt::Value;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
-use folkmoot_core::engine::consensus::lock::{LockChange, RequestId, Waiter};
-use folkmoot_core::engine::consensus::{FieldsChange, FieldsOutcome, FieldsVerdict, QuorumReply, QuorumResult};
+use folkmoot_core::engine::paxos::lock::{LockChange, RequestId, Waiter};
+use folkmoot_core::engine::paxos::{FieldsChange, FieldsOutcome, FieldsVerdict, QuorumReply, QuorumResult};
 use serde_json::json;
 
 use super::driver::Driver;

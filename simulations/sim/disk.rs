@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::disk::journal::Change;
-use folkmoot_core::engine::disk::log::{Append, Contents, Header, SECTOR_BYTES};
-use folkmoot_core::engine::disk::persist::{DiskWrite, Flush, Tree, WriteBatch};
-use folkmoot_core::engine::disk::rows::POSITION;
 use folkmoot_core::engine::disk::salvage::Salvage;
 use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::rows::journal::Change;
+use folkmoot_core::engine::rows::keys::POSITION;
+use folkmoot_core::engine::rows::log::{Append, Contents, Header, SECTOR_BYTES};
+use folkmoot_core::engine::rows::persist::{DiskWrite, Flush, Tree, WriteBatch};
 use folkmoot_core::engine::{LoadError, Loaded, Loader, Mutant, Ticket};
 use folkmoot_core::history::archive::MemoryFiles;
 use xxhash_rust::xxh3::Xxh3;

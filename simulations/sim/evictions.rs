@@ -7,11 +7,11 @@ use std::sync::Arc;
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
-use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{FieldsOutcome, QuorumError, QuorumReply, QuorumResult, Voters};
 use folkmoot_core::engine::members::eviction::departure;
 use folkmoot_core::engine::members::expiry::Absence;
 use folkmoot_core::engine::own::OwnWrite;
+use folkmoot_core::engine::paxos::lock::RequestId;
+use folkmoot_core::engine::paxos::{FieldsOutcome, QuorumError, QuorumReply, QuorumResult, Voters};
 
 use super::driver::Driver;
 use super::oracle::decisions::Asked;

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use folkmoot_core::clock::{Millis, ReplicaId};
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::{QuorumError, QuorumResult};
+use folkmoot_core::engine::paxos::{QuorumError, QuorumResult};
 
 use super::evidence::has_op;
 use super::fault::{Fault, name_of};

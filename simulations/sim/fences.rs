@@ -7,10 +7,9 @@ use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::crdt::Value;
 use folkmoot_core::document::plan::{Edit, Write};
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{FieldsChange, FieldsOutcome, QuorumReply, QuorumResult};
-use folkmoot_core::engine::members::fence;
-use folkmoot_core::engine::members::fence::{FIELD, Fence, FenceState};
+use folkmoot_core::engine::members::fence::{self, FIELD, Fence, FenceState};
+use folkmoot_core::engine::paxos::lock::RequestId;
+use folkmoot_core::engine::paxos::{FieldsChange, FieldsOutcome, QuorumReply, QuorumResult};
 use serde_json::json;
 
 use super::driver::Driver;

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use folkmoot_core::document::plan::Write;
 use folkmoot_core::document::{Address, Edit};
-use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{QuorumRequest, QuorumRequestId, QuorumResult};
 use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::paxos::lock::RequestId;
+use folkmoot_core::engine::paxos::{QuorumRequest, QuorumRequestId, QuorumResult};
 use folkmoot_core::engine::{Awaited, Now, Replica};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::Accounts;

@@ -1,8 +1,8 @@
 //! Runs the archive of each node, and asks it about random times. Large worlds have no archives.
 
 use folkmoot_core::clock::{HybridTime, NodeId};
-use folkmoot_core::engine::disk::persist::DiskWrite;
 use folkmoot_core::engine::past::archive_record;
+use folkmoot_core::engine::rows::persist::DiskWrite;
 use folkmoot_core::history::archive::{Archive, Exchange, Files, Output, Retention, Upkeep, View};
 
 use super::driver::Driver;

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
-use folkmoot_core::engine::Awaited;
-use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::{Awaited, Liveness};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper, LockError};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
-use folkmoot_core::engine::consensus::{QuorumError, QuorumReply, QuorumResult};
+use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Waiter};
+use folkmoot_core::engine::paxos::{QuorumError, QuorumReply, QuorumResult};
 
 use super::driver::Driver;
 use super::oracle::fence::Resources;

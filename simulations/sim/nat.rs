@@ -1,7 +1,7 @@
 //! Hosts that can only dial out. Two of them get a link only through a relay: a host that has links with both. The
 //! link has the delays of both hops, and breaks with either of them.
 
-use folkmoot_core::engine::members::standing::{Reachability, Standing};
+use folkmoot_core::engine::message::{Reachability, Standing};
 
 use super::host::Host;
 use super::network::{Network, pair};

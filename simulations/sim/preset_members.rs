@@ -2,9 +2,9 @@
 
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
-use folkmoot_core::engine::consensus::Take;
-use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_core::engine::members::gate::{FEATURE_LEVEL, LEVEL, OPENED};
+use folkmoot_core::engine::paxos::Take;
+use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::{Awaited, Input, Now, Output, Replica};
 use folkmoot_fleet::vms::{self, Vm, VmSpec, fields_of};
 use serde_json::{Value as Json, json};

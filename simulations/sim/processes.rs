@@ -3,10 +3,9 @@
 use folkmoot_core::clock::{ClusterId, HybridTime, Incarnation, NodeId};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
-use folkmoot_core::engine::disk::persist::DiskWrite;
 use folkmoot_core::engine::hooks::{Hooks, Mutant};
-use folkmoot_core::engine::members::expiry::Expiry;
-use folkmoot_core::engine::{Awaited, Config, Input, LoadError, Loaded, Replica, Ticket};
+use folkmoot_core::engine::rows::persist::DiskWrite;
+use folkmoot_core::engine::{Awaited, Config, Expiry, Input, LoadError, Loaded, Replica, Ticket};
 
 use super::disk::{Damage, DiskFault};
 use super::driver::Driver;

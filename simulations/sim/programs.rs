@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use folkmoot_core::engine::consensus::{QuorumReply, QuorumRequestId, QuorumResult};
+use folkmoot_core::engine::paxos::{QuorumReply, QuorumRequestId, QuorumResult};
 use folkmoot_fleet::{capacity, tasks, vms};
 
 use super::acting::Acting;

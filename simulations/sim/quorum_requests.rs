@@ -1,9 +1,9 @@
 //! Records each request to the voters, and passes its result to the right handler.
 
 use folkmoot_core::clock::ReplicaId;
-use folkmoot_core::engine::consensus::lock::LockChange;
-use folkmoot_core::engine::consensus::{FieldsChange, QuorumRequestId, QuorumResult};
 use folkmoot_core::engine::members::fence::FenceState;
+use folkmoot_core::engine::paxos::lock::LockChange;
+use folkmoot_core::engine::paxos::{FieldsChange, QuorumRequestId, QuorumResult};
 
 use super::driver::Driver;
 use super::evictions::Attempt;

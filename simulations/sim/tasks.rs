@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
-use folkmoot_core::engine::consensus::Guard;
+use folkmoot_core::engine::paxos::Guard;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::{
     COLLECTION, Ended, QUEUE_DEFAULT, Queue, Task, TaskError, TaskSpec, TaskState, Tasks as Workflows, fields_of,

@@ -12,8 +12,8 @@ use folkmoot_core::document::draft::Drafts;
 use folkmoot_core::document::rule::Rule;
 use folkmoot_core::document::{Address, PlanError, Planner, Schema, Write, builtin, plan};
 use folkmoot_core::engine::Limits;
-use folkmoot_core::engine::consensus::decision::check_lock;
-use folkmoot_core::engine::consensus::lock::{LEASE_MS_MAX, LEASE_MS_MIN};
+use folkmoot_core::engine::paxos::decision::check_lock;
+use folkmoot_core::engine::paxos::lock::{LEASE_MS_MAX, LEASE_MS_MIN};
 use folkmoot_fleet::capacity::check_amounts;
 
 use super::actor::{Actor, VARIABLES};

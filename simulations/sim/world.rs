@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::consensus::QuorumRequestId;
 use folkmoot_core::engine::incident::Incident;
+use folkmoot_core::engine::paxos::QuorumRequestId;
 use folkmoot_core::engine::{Limits, Now, Replica, Ticket};
 
 use super::evidence::Evidence;

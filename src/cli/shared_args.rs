@@ -3,7 +3,7 @@
 use clap::{Arg, Args, Command, Subcommand};
 use folkmoot_contract::IdempotencyKey;
 use folkmoot_core::clock::Millis;
-use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_terminal::api::ApiArg;
 
 // A command whose subcommands send requests to a node. This is not a doc comment, because clap would print it as the

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Subcommand, ValueEnum};
 use folkmoot_client::Client;
 use folkmoot_contract::{Vm, VmDisk, VmFailover, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
-use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_fleet::vms::{FailoverMode, Migration, VmError, VmSpec};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, word_of};

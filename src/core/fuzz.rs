@@ -8,14 +8,14 @@ use std::sync::Arc;
 use crate::clock::{ClusterId, Incarnation, NodeId, ReplicaId};
 use crate::document::batch::{OwnSlots, PeerSlots};
 use crate::document::page::Page;
-use crate::engine::consensus::StoreId;
-use crate::engine::disk::log::{Append, Header};
-use crate::engine::disk::persist::Tree;
-use crate::engine::disk::rows::POSITION;
 use crate::engine::hooks::Hooks;
 use crate::engine::keys::{Ed25519, Keys};
+use crate::engine::message::chunk::read_cells;
 use crate::engine::message::{Founding, Hello, Message, PROTOCOL};
-use crate::engine::sync::chunk::read_cells;
+use crate::engine::paxos::StoreId;
+use crate::engine::rows::keys::POSITION;
+use crate::engine::rows::log::{Append, Header};
+use crate::engine::rows::persist::Tree;
 use crate::engine::{Config, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica};
 
 /// Reads a message, and the cells of a chunk.

@@ -2,8 +2,8 @@
 
 use folkmoot_core::crdt::Value;
 use folkmoot_core::document::Address;
-use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{
+use folkmoot_core::engine::paxos::lock::RequestId;
+use folkmoot_core::engine::paxos::{
     Decision, DecisionError, Fields, FieldsChange, FieldsOutcome, FieldsVerdict, QuorumError, QuorumReply,
     QuorumRequest,
 };

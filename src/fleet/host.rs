@@ -13,9 +13,9 @@ use std::time::Duration;
 
 pub use folkmoot_base::keeper::either;
 use folkmoot_core::document::{Address, Edit, Write};
-use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{QuorumRequest, QuorumResult};
 use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::paxos::lock::RequestId;
+use folkmoot_core::engine::paxos::{QuorumRequest, QuorumResult};
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 pub use folkmoot_base::keeper::{LeaseKeeper, Lost, NotRenewed, Renewer};
 pub use folkmoot_base::lock::{Grant, LockError, not_held};
-use folkmoot_core::engine::consensus::decision::check_lock;
-use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict};
-use folkmoot_core::engine::consensus::{LeaseState, Lock, QuorumError, QuorumReply, QuorumRequest};
 use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::paxos::decision::check_lock;
+use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict};
+use folkmoot_core::engine::paxos::{LeaseState, Lock, QuorumError, QuorumReply, QuorumRequest};
 
 use super::host::Host;
 

@@ -6,7 +6,7 @@
 //! - A holder learns in time that it will lose its lease.
 //! - Another worker takes over in time.
 
-use folkmoot_core::engine::consensus::lock::DRIFT;
+use folkmoot_core::engine::paxos::lock::DRIFT;
 use serde::Serialize;
 
 use crate::chaos::fence::{Fence, LeasePeriod, ms};

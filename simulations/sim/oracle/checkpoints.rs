@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
 use folkmoot_core::engine::checkpoint::{Chain, Checkpoint};
-use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
-use folkmoot_core::engine::consensus::{QuorumReply, Registers};
 use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Waiter};
+use folkmoot_core::engine::paxos::{QuorumReply, Registers};
 use folkmoot_core::engine::{Config, Event, Input, Now, Output, Replica};
 use folkmoot_fleet::capacity::Capacity;
 use folkmoot_fleet::tasks::Task;

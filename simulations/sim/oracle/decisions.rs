@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use folkmoot_core::document::decided::published;
 use folkmoot_core::document::exists;
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
+use folkmoot_core::engine::paxos::lock::RequestId;
+use folkmoot_core::engine::paxos::{Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
 
 use super::{Verdict, wrong};
 

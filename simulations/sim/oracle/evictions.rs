@@ -7,9 +7,9 @@ use std::sync::Arc;
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::request::GUARD;
-use folkmoot_core::engine::consensus::{Guard, Voter, Voters};
 use folkmoot_core::engine::members::member::COLLECTION;
+use folkmoot_core::engine::paxos::request::GUARD;
+use folkmoot_core::engine::paxos::{Guard, Voter, Voters};
 
 use super::{Verdict, wrong};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_core::engine::consensus::Lock;
+use folkmoot_core::engine::paxos::Lock;
 
 use super::{Verdict, wrong};
 

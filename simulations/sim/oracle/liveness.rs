@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::Liveness;
 
 use super::wrong;
 use crate::names::node_name;

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::acceptor::Value;
-use folkmoot_core::engine::consensus::lock::{Lock, LockVerdict, RequestId};
-use folkmoot_core::engine::consensus::{Ballot, Voters};
+use folkmoot_core::engine::paxos::acceptor::Value;
+use folkmoot_core::engine::paxos::lock::{Lock, LockVerdict, RequestId};
+use folkmoot_core::engine::paxos::{Ballot, Voters};
 
 use super::{Verdict, wrong};
 

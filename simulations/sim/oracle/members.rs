@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::{Liveness, Replica};
 
 use super::{Verdict, wrong};
 

@@ -1,7 +1,7 @@
 //! Tasks change state only as allowed, each has one worker at a time, and every task ends.
 
 use folkmoot_core::crdt::Value;
-use folkmoot_core::engine::consensus::Fields;
+use folkmoot_core::engine::paxos::Fields;
 use folkmoot_fleet::tasks::{Task, TaskState};
 use serde_json::Map;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::crdt::Value;
-use folkmoot_core::engine::consensus::{Guard, Lock};
+use folkmoot_core::engine::paxos::{Guard, Lock};
 use folkmoot_fleet::vms::Vm;
 
 use super::fence::Resources;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use folkmoot_client::Holding;
 use folkmoot_core::clock::Millis;
-use folkmoot_core::engine::consensus::lock::LEASE_MS_MAX;
+use folkmoot_core::engine::paxos::lock::LEASE_MS_MAX;
 use folkmoot_fleet::leases::{LeaseKeeper, Lost};
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_terminal::children::guard::{self, FENCING_TOKEN, KILL_AGAIN};

@@ -6,7 +6,7 @@ use folkmoot_client::{Body, Client, DECISION_TIME, Failover, Holding, Terms, Wri
 use folkmoot_contract::Durability;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_core::document::Address;
-use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_fleet::runs::{COLLECTION, FIELD, RUNS_MAX, Refusal, Run, RunState, Runs, TEXT_MAX};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table};

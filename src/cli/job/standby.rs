@@ -8,7 +8,7 @@ use std::time::Duration;
 use folkmoot_client::{Client, DECISION_TIME, Failover, Holding, Leased};
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{Vm, VmRunRequest, VmStopRequest};
-use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_fleet::vms::VmError;
 use folkmoot_terminal::children::guard::FENCING_TOKEN;
 use folkmoot_terminal::children::processes::with_variables;

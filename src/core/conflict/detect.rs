@@ -16,6 +16,7 @@ pub(crate) mod across;
 
 use std::mem::discriminant;
 
+pub use self::across::{BrokenRules, RuleCheck};
 pub use folkmoot_base::conflict::{Class, Conflict, Status};
 use serde_json::Value as Json;
 use smallvec::SmallVec;

@@ -4,6 +4,17 @@
 use Property::{AdminsOnly, Bulk, Essential, Internal, NoClashes, OfCluster, OwnDecisions, OwnFields, PerNode, System};
 use Writes::{Any, Definitions, Never, NoDeletions, OnlyDeletions};
 
+/// The collection of the API's access tokens.
+pub const TOKENS: &str = "tokens";
+/// The collection of the requests that had an idempotency key.
+pub const IDEMPOTENCY: &str = "idempotency";
+/// The collection of the last numbered write of each client.
+pub const REPEATS: &str = "repeats";
+/// The collection of the messages between workers and agents.
+pub const MAILBOXES: &str = "mailboxes";
+/// The collection of the replicated entries of the cache.
+pub const CACHE: &str = "cache";
+
 /// A collection that Folkmoot itself uses.
 #[derive(Debug)]
 pub struct BuiltinCollection {

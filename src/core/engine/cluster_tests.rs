@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::disk::persist::Tree;
 use super::message::Refusal;
+use super::rows::persist::Tree;
 use super::test_cluster::{TestCluster, load};
 use super::write::{Planned, WriteError};
 use super::{Awaited, Event, Incident, Loaded, Replica};

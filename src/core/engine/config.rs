@@ -1,7 +1,6 @@
 //! The settings of a replica.
 
 use super::hooks::Hooks;
-use super::members::expiry::Expiry;
 use super::{Limits, Mutant};
 use crate::clock::{ClusterId, Incarnation};
 use crate::conflict::CustomResolvers;
@@ -65,5 +64,28 @@ impl Config {
     /// True if a test has planted this bug.
     pub(super) fn planted(&self, mutant: Mutant) -> bool {
         self.hooks.planted(mutant)
+    }
+}
+
+/// Says when the cluster gives up on a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Expiry {
+    /// The member expires when the voters have not reached it for this long, in ms.
+    pub after_ms: u64,
+    /// True for a host that is not expected to return. It never votes, its loss raises no alert, and its worker, its
+    /// instances and its capacity end with it.
+    pub is_ephemeral: bool,
+}
+
+impl Expiry {
+    /// Three days, as in Consul.
+    pub const LASTING: Self = Self { after_ms: 72 * 3_600_000, is_ephemeral: false };
+    /// Five minutes.
+    pub const EPHEMERAL: Self = Self { after_ms: 300_000, is_ephemeral: true };
+}
+
+impl Default for Expiry {
+    fn default() -> Self {
+        Self::LASTING
     }
 }

@@ -1,30 +1,18 @@
 //! The context of the parts that write ops, apply them, or exchange them with peers.
 
-use std::sync::Arc;
-
 use super::arrivals::Arrivals;
-use super::gossip::outgoing::Group;
-use super::keys::Keys;
+use super::keys::{Identity, Keys};
 use super::members::Membership;
 use super::members::fence::Fences;
 use super::members::peer::Peers;
 use super::message::Message;
 use super::outbox::Outbox;
+use super::outgoing::Group;
 use super::schemas::Schemas;
 use super::state::State;
 use super::{Config, Now};
-use crate::clock::{HybridClock, NodeId, ReplicaId, Slot};
+use crate::clock::{HybridClock, NodeId};
 use crate::document::batch::OpRef;
-
-/// The id and the keys of this replica.
-#[derive(Debug)]
-pub(super) struct Identity {
-    pub id: ReplicaId,
-    pub slot: Slot,
-    pub keys: Arc<dyn Keys>,
-    /// The wall clock when this process started.
-    pub started_ms: u64,
-}
 
 /// The data and the links, lent to one part for one call.
 pub(super) struct Context<'a> {

@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use super::conflicts::{Conflicts, Documents, collection_of};
+use super::conflicts::{Conflicts, Documents};
 use super::hooks::Hooks;
 use super::schemas::Schemas;
 use super::state::State;
 use super::{Config, Mutant};
+use crate::document::address::collection_of;
 use crate::document::{Document, Schema};
 use crate::query::{Index, Key, Path, Reader, Source};
 

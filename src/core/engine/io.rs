@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use super::Incident;
-use super::conflicts::{BrokenRules, RuleCheck};
-use super::consensus::lock::RequestId;
-use super::consensus::{QuorumRequestId, QuorumResult, Voters};
-use super::disk::persist::DiskWrite;
-use super::members::detector::Liveness;
 use super::message::Refusal;
+use super::paxos::lock::RequestId;
+use super::paxos::{QuorumRequestId, QuorumResult, Voters};
+use super::rows::persist::DiskWrite;
 use crate::clock::{ClusterId, NodeId, ReplicaId};
 use crate::conflict::Conflict;
+use crate::conflict::detect::{BrokenRules, RuleCheck};
 
 /// The current time. The caller passes it to the replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -35,6 +34,18 @@ pub struct LinkId(pub u64);
 /// The id of one [`Output::Persist`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Ticket(pub u64);
+
+/// The status of a peer, as this node sees it. Failure detection never evicts a member.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Liveness {
+    /// The peer's heartbeats arrive.
+    Alive,
+    /// The peer's heartbeats are overdue.
+    Suspect,
+    /// The peer counts as unreachable.
+    Down,
+}
 
 /// Something that happened outside the replica.
 #[derive(Clone, Debug)]

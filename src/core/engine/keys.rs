@@ -1,10 +1,21 @@
 //! A trait for signatures. A node signs with its ed25519 key. The simulator uses a cheaper method.
 
 use std::fmt;
+use std::sync::Arc;
 
 use ed25519_dalek::{Signer as _, SigningKey, VerifyingKey};
 
-use crate::clock::NodeId;
+use crate::clock::{NodeId, ReplicaId, Slot};
+
+/// The id and the keys of this replica.
+#[derive(Debug)]
+pub(super) struct Identity {
+    pub id: ReplicaId,
+    pub slot: Slot,
+    pub keys: Arc<dyn Keys>,
+    /// The wall clock when this process started.
+    pub started_ms: u64,
+}
 
 /// Signs this node's batches and checks those of others.
 pub trait Keys: fmt::Debug + Send + Sync {

@@ -43,7 +43,7 @@ pub struct Limits {
     /// states, not on the number of ops. At 50 MB/s and a report every 100 ms, 5 MB are in flight.
     pub live_window_bytes: usize,
     /// The maximum number of ops in one batch. A larger transaction reaches the peers through a catch-up, see
-    /// [`outgoing`](super::gossip::outgoing).
+    /// [`outgoing`](super::outgoing).
     pub batch_ops: usize,
     /// A receiver sends a report after this many bytes of live batches. The default is a quarter of the window, so that
     /// the window of a busy sender does not fill up.
@@ -80,7 +80,7 @@ pub struct Limits {
     /// when they return.
     pub removal_records: usize,
     /// Up to this number of members, each member has a link to every other. With more members, batches travel along
-    /// [`tree`](super::gossip::tree)s.
+    /// [`tree`](super::members::tree)s.
     pub mesh_members: usize,
     /// The approximate size of a group of members in a tree.
     pub group_members: usize,

@@ -5,31 +5,29 @@
 
 use std::collections::BTreeSet;
 
-mod lane;
-mod presence;
-mod rows;
-mod session;
-
 use serde::{Deserialize, Serialize};
 
-pub use self::lane::Lane;
-pub use self::rows::{AskedClock, ClockEntry};
-pub(super) use self::rows::{read_pairs, write_pairs};
-pub use self::session::{Compared, Goal, Mode, Piece};
-use super::consensus::{BallotMessage, DurabilityEvidence, Freed, StoreId};
+use self::references::{References, Role};
+use self::rows::{read_pairs, write_pairs};
 use super::fingerprint::{SHARDS, Shards};
-pub use super::members::freshness::Timestamps;
-pub use super::members::host_metrics::HostMetrics;
-pub use super::members::overview::Overview;
-pub use super::members::probes::{Beat, Pulse};
-use super::members::standing::Standing;
-use super::past::ClockReport;
-use super::sync::iblt;
-pub use super::wire::base::Round;
-use super::wire::references::{References, Role};
+use super::paxos::{BallotMessage, DurabilityEvidence, Freed, StoreId};
 use crate::clock::{Clock, ClusterId, Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::{BATCH_BYTES_MAX, Batch, Naming, OPS_MAX, OwnSlots, PeerSlots};
 use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode_serde, encode_serde};
+
+pub mod chunk;
+mod lane;
+mod presence;
+pub(super) mod references;
+mod rows;
+mod session;
+
+pub use self::lane::Lane;
+pub use self::presence::{
+    Beat, HOST_METRICS_BYTES_MAX, HostMetrics, Overview, Pulse, Reachability, Standing, Timestamps,
+};
+pub use self::rows::{AskedClock, ClockEntry, ClockReport, Round};
+pub use self::session::{Compared, Goal, Mode, Piece, SYMBOLS_MAX};
 
 /// The newest version of the protocol. It has the messages of version 2, but its nodes need no
 /// [inquiry](super::members::inquiry).
@@ -119,7 +117,7 @@ pub enum Message<'a> {
     /// Begins a catch-up. `clock`: the entries that differ from the request's clock. `floor`: the sender's whole
     /// collection floor. `latest`: the latest stamp of all its ops.
     SyncStart { session: u64, mode: Mode, clock: Vec<ClockEntry>, floor: Clock, latest: HybridTime },
-    /// Cells, as [`chunk`](super::sync::chunk) writes them. `left_bytes` estimates the size of the later chunks. It
+    /// Cells, as [`chunk`](self::chunk) writes them. `left_bytes` estimates the size of the later chunks. It
     /// is 0 only in the last chunk.
     SyncChunk { session: u64, index: u32, left_bytes: u64, body: &'a [u8] },
     /// A chunk with a piece of one large cell.
@@ -132,7 +130,7 @@ pub enum Message<'a> {
     SyncGone { session: u64 },
     /// The receiver has abandoned the session.
     SyncCancel { session: u64 },
-    /// Symbols that encode the sender's set of entries, see [`iblt`]. `start` is the index of the first symbol. `items`
+    /// Symbols that encode the sender's set of entries, see [`iblt`](super::sync::iblt). `start` is the index of the first symbol. `items`
     /// is the number of entries in the set.
     SyncSymbols { session: u64, of: Compared, start: usize, items: usize, body: &'a [u8] },
     /// Asks for more symbols.
@@ -511,14 +509,14 @@ impl Message<'_> {
             SYNC_CANCEL => Message::SyncCancel { session: r.u64()? },
             SYNC_GONE => Message::SyncGone { session: r.u64()? },
             SYNC_SYMBOLS => {
-                let (session, of, start) = (r.u64()?, Compared::read(&mut r)?, read_size(&mut r, iblt::SYMBOLS_MAX)?);
+                let (session, of, start) = (r.u64()?, Compared::read(&mut r)?, read_size(&mut r, SYMBOLS_MAX)?);
                 let items = read_size(&mut r, u32::MAX as usize)?;
                 return Ok(Message::SyncSymbols { session, of, start, items, body: r.rest() });
             }
-            SYNC_MORE => Message::SyncMore { session: r.u64()?, have: read_size(&mut r, iblt::SYMBOLS_MAX)? },
+            SYNC_MORE => Message::SyncMore { session: r.u64()?, have: read_size(&mut r, SYMBOLS_MAX)? },
             SYNC_FOUND => {
                 let (session, of, whole) = (r.u64()?, Compared::read(&mut r)?, r.u8()? != 0);
-                if r.rest().len() > iblt::SYMBOLS_MAX * 8 {
+                if r.rest().len() > SYMBOLS_MAX * 8 {
                     return Err(DecodeError::Bounds("the entries wanted"));
                 }
                 let mut wanted = Vec::with_capacity(r.rest().len() / 8);

@@ -38,12 +38,9 @@ pub mod disk;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod fingerprint;
 pub(crate) mod gossip;
-mod growth;
 pub mod hooks;
 pub mod incident;
-pub(crate) mod index;
 pub mod indexes;
-pub(crate) mod inheritance;
 pub mod io;
 pub mod keys;
 pub mod limits;
@@ -51,10 +48,14 @@ pub mod members;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod message;
 mod outbox;
+pub(crate) mod outgoing;
 pub mod partition;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod past;
+pub mod paxos;
 pub(crate) mod replica;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub mod rows;
 pub mod schemas;
 pub mod session;
 #[allow(missing_docs, reason = "only our own crates use it")]
@@ -75,15 +76,16 @@ mod part_tests;
 #[doc(hidden)]
 pub mod test_cluster;
 
-pub use config::Config;
-pub use disk::rows::{LoadError, Loaded, Loader};
+pub use config::{Config, Expiry};
+pub use disk::load::{LoadError, Loaded, Loader};
 pub use hooks::Mutant;
 pub use incident::Incident;
-pub use io::{Event, Input, LinkId, Now, Output, Ticket};
+pub use io::{Event, Input, LinkId, Liveness, Now, Output, Ticket};
 pub use limits::Limits;
 pub use outbox::Tally;
+pub use replica::restore::{Contents, Restoring};
 pub use replica::{Replica, own};
+pub use sync::iblt;
 pub use sync::pace::Progress;
-pub use sync::{chunk, iblt};
 pub use work::Deferred;
 pub use write::Awaited;

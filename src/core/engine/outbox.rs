@@ -1,8 +1,10 @@
 //! Collects what the parts of a replica ask for during one step: outputs, incidents and a commit.
 
+mod timer;
+
 use std::collections::VecDeque;
 
-use super::disk::timer::CommitTimer;
+use self::timer::CommitTimer;
 use super::{Event, Incident, Limits, Now, Output};
 
 /// Counts since the start, for metrics.

@@ -7,23 +7,22 @@ use serde_json::json;
 
 use super::audit::Audit;
 use super::conflicts::Finding;
-use super::consensus::StoreId;
-use super::disk::persist::WriteBatch;
 use super::disk::persistence::{FlushInfo, Waiting};
 use super::fixture::Fixture;
 use super::gossip::live::Parked;
-use super::members::detector::Liveness;
 use super::members::fence::{Fence, FenceState, Fences};
 use super::message::{Beat, Message};
 use super::partition::Cuts;
 use super::past::ClockReports;
+use super::paxos::StoreId;
 use super::replica::lend;
+use super::rows::persist::WriteBatch;
 use super::sync::Synchronizer;
 use super::sync::pull::Finished;
 use super::wire::base::Step;
 use super::wire::messages::{Wire, on_announce};
 use super::write::WriteError;
-use super::{Event, Incident, LinkId, Output};
+use super::{Event, Incident, LinkId, Liveness, Output};
 use crate::clock::Clock;
 use crate::document::batch::PeerSlots;
 

@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use super::Event;
 use super::consensus::Consensus;
 use super::context::Context;
-use super::disk::journal::Change;
 use super::members::member::Members;
-use super::message::{Beat, Message};
+use super::message::{Beat, ClockReport, Message};
+use super::rows::journal::Change;
 use crate::clock::{Clock, HybridTime, NodeId};
 use crate::history::archive::Archive;
 
@@ -24,20 +24,6 @@ const REPORT_EVERY_MS: u64 = 4_800;
 const ASK_EVERY_MS: u64 = 1_000;
 /// A voter gives up on a request after this time, in ms.
 const REQUEST_MS: u64 = 10_000;
-
-/// A member had this clock at this time. Its later ops have later stamps.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClockReport {
-    /// True if the receiver must answer with its own clock report.
-    pub asks: bool,
-    pub at: HybridTime,
-    /// The sender has heard from all members up to this time, except those in `down`. Through it, a node also hears
-    /// from members to which it has no link.
-    pub final_until: HybridTime,
-    pub clock: Clock,
-    /// The members that a voter cannot reach, each with the time up to which the voter has heard from it.
-    pub down: BTreeMap<NodeId, HybridTime>,
-}
 
 #[derive(Debug, Default)]
 pub struct ClockReports {

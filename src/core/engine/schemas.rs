@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::conflicts::collection_of;
 use crate::conflict::advisor::TrainedModel;
 use crate::conflict::detect::across;
 use crate::conflict::{ConflictDetector, Policies, parse_policy};
+use crate::document::address::collection_of;
 use crate::document::builtin::{builtins, in_force};
 use crate::document::collections::Property;
 use crate::document::{CellKey, DocumentView, Schema};

@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
-use super::disk::persist::{DiskWrite, Tree};
 use super::hooks::Hooks;
 use super::keys::{Ed25519, Keys};
 use super::members::gate::FEATURE_LEVEL;
 use super::members::inquiry;
 use super::members::probes::SILENT;
 use super::message::PROTOCOL;
+use super::rows::persist::{DiskWrite, Tree};
 use super::{Awaited, Config, Event, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica, Ticket};
 use crate::clock::{ClusterId, Incarnation, NodeId};
 use crate::document::{Address, Edit, Write};

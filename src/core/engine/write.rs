@@ -1,17 +1,20 @@
 //! Local writes. The node first plans the ops of a write, based on its own state. Then it gives the ops a timestamp,
 //! applies them, and adds them to the group that is sent next.
 
+mod growth;
+pub(crate) mod inheritance;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 
+use self::inheritance::Inheritance;
 use super::conflicts::Documents;
 use super::context::Context;
-use super::inheritance::Inheritance;
 use super::members::Membership;
 use super::members::fence::FenceState;
-use super::{Incident, Mutant, growth};
+use super::{Incident, Mutant};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
 use crate::crdt::based::{self, Tips, Versioning};
 use crate::crdt::{counter, register};

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::clock::{NodeId, ReplicaId};
-use folkmoot_core::engine::consensus::QuorumError;
 use folkmoot_core::engine::incident::{Incident, NodeIdText, ReplicaIdText};
-use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::members::gate::FEATURE_LEVEL;
 use folkmoot_core::engine::members::peer::Peer;
-use folkmoot_core::engine::{Now, Replica};
+use folkmoot_core::engine::paxos::QuorumError;
+use folkmoot_core::engine::{Liveness, Now, Replica};
 use serde_json::{Value as Json, json};
 
 use super::evaluator::Condition;

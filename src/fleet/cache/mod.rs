@@ -33,7 +33,7 @@ pub use request::{CacheError, CacheLimits, EntryOptions, FillLease, Hit, Key, Lo
 pub use serving::Cache;
 
 /// The collection of the copies. A token needs access to `cache/<tool>/` to use the entries of a tool.
-pub const COLLECTION: &str = folkmoot_core::engine::conflicts::CACHE;
+pub const COLLECTION: &str = folkmoot_core::document::collections::CACHE;
 
 /// The maximum length of a key, in bytes. Use a hash for longer arguments.
 pub const KEY_BYTES_MAX: usize = 1_024;

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::clock::ReplicaId;
-use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::{Decision, QuorumError};
 use folkmoot_core::engine::hooks::Mutant;
-use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::members::member;
+use folkmoot_core::engine::paxos::{Decision, QuorumError};
+use folkmoot_core::engine::{Liveness, Replica};
 use serde_json::json;
 
 use super::accounts::WorkerAccount;

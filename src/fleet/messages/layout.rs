@@ -12,8 +12,8 @@
 //! which messages are new to a receiver, and which are repeats.
 
 use folkmoot_core::crdt::Value;
+pub use folkmoot_core::document::collections::MAILBOXES as COLLECTION;
 use folkmoot_core::document::{Address, Document, exists};
-pub use folkmoot_core::engine::conflicts::MAILBOXES as COLLECTION;
 use folkmoot_core::engine::state::State;
 use folkmoot_core::engine::{Now, Replica};
 use serde::{Deserialize, Serialize};

@@ -18,7 +18,7 @@ mod horizon;
 mod record;
 mod ticket;
 
-pub use folkmoot_core::engine::conflicts::REPEATS as COLLECTION;
+pub use folkmoot_core::document::collections::REPEATS as COLLECTION;
 pub use horizon::{Retention, count, plan_expiry};
 pub use record::{Admission, NumberedWrite, Refusal};
 pub use ticket::{ClientId, ParseTicketError, Ticket};

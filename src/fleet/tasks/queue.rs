@@ -5,7 +5,7 @@ use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
-use folkmoot_core::engine::consensus::decision::check_lease;
+use folkmoot_core::engine::paxos::decision::check_lease;
 
 use super::{Claim, TaskError, Tasks, check_queue, check_worker};
 use crate::deciding::DecideError;

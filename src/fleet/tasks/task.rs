@@ -2,7 +2,7 @@
 //! the task has not changed since it was read.
 
 pub use folkmoot_base::tasks::{DECIDED, Task};
-use folkmoot_core::engine::consensus::{Decision, Take};
+use folkmoot_core::engine::paxos::{Decision, Take};
 use serde_json::{Map, Value as Json, json};
 
 use super::{ERROR_MAX, TaskError, TaskState, check_worker};
@@ -221,7 +221,7 @@ fn given(value: Json) -> Option<Json> {
 mod tests {
     use std::time::Duration;
 
-    use folkmoot_core::engine::consensus::lock::RequestId;
+    use folkmoot_core::engine::paxos::lock::RequestId;
 
     use super::*;
     use crate::tasks::BACKOFF_MAX;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError};
-use folkmoot_core::engine::consensus::{Decision, Lock, QuorumError, Take};
+use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use serde_json::{Map, Value as Json};
 
 use super::{COLLECTION, Ended, Task, TaskError, TaskState, is_task, task};

@@ -11,8 +11,8 @@
 use std::sync::Mutex;
 
 use folkmoot_core::document::collections::VM_FAILOVER;
-use folkmoot_core::engine::consensus::{Decision, QuorumError};
 use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::paxos::{Decision, QuorumError};
 use serde::Deserialize;
 use serde_json::{Map, Value as Json, json};
 

@@ -26,7 +26,7 @@ use std::str::FromStr;
 pub use failover::VmRenewer;
 pub use folkmoot_base::vms::{FailoverMode, Migration, Size, VmSpec};
 use folkmoot_core::document::{AddressError, Edit};
-use folkmoot_core::engine::consensus::{Decision, LeaseState, Take};
+use folkmoot_core::engine::paxos::{Decision, LeaseState, Take};
 pub use running::{VmCaller, VmRun, VmStop, Vms};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};

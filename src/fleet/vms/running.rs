@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError, Edit};
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::{Decision, Lock, QuorumError, Take};
 use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use serde_json::{Map, Value as Json};
 
 use super::{COLLECTION, Migration, Vm, VmError, check_worker, migration_decision, started, stopped};

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use folkmoot_contract::Voters;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::Guard;
-use folkmoot_core::engine::consensus::request::GUARD;
+use folkmoot_core::engine::paxos::Guard;
+use folkmoot_core::engine::paxos::request::GUARD;
 use folkmoot_fleet::deciding;
 
 use super::lock::{LockStatus, lock_status};

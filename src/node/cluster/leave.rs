@@ -4,9 +4,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::consensus::Voter;
-use folkmoot_core::engine::members::detector::Liveness;
-use folkmoot_core::engine::{Replica, write};
+use folkmoot_core::engine::paxos::Voter;
+use folkmoot_core::engine::{Liveness, Replica, write};
 use folkmoot_fleet::Host;
 
 #[cfg(doc)]

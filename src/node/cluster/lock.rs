@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 pub use folkmoot_contract::Lock as LockStatus;
 use folkmoot_contract::boot_clock;
 use folkmoot_contract::boot_clock::boot_time;
-use folkmoot_core::engine::consensus::decision::{check_holder, check_lease, check_lock};
-use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
-use folkmoot_core::engine::consensus::{LeaseState, QuorumError};
-use folkmoot_core::engine::{Now, Replica, consensus};
+use folkmoot_core::engine::paxos::decision::{check_holder, check_lease, check_lock};
+use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Waiter};
+use folkmoot_core::engine::paxos::{LeaseState, QuorumError};
+use folkmoot_core::engine::{Now, Replica, paxos};
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper, NotRenewed, Renewer, held};
 pub use folkmoot_fleet::leases::{LockError, Lost};
@@ -290,7 +290,7 @@ impl Drop for LockGuard {
 }
 
 /// Converts a lock to its API form, with its lease as this replica knows it.
-pub(crate) fn lock_status(name: &str, lock: &consensus::Lock, replica: &Replica, now: Now) -> LockStatus {
+pub(crate) fn lock_status(name: &str, lock: &paxos::Lock, replica: &Replica, now: Now) -> LockStatus {
     let (held, lease) = (lock.held.as_ref(), replica.membership().lease(name, now));
     let left_ms = replica.ballots().watch().left_ms(name, lock, now.mono_us);
     LockStatus {

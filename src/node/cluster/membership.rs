@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, NodeId};
-use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::Voter;
-use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::members::eviction::NotAgreed;
 use folkmoot_core::engine::members::member::Departure;
 use folkmoot_core::engine::message::Refusal;
+use folkmoot_core::engine::paxos::Voter;
+use folkmoot_core::engine::{Liveness, Replica};
 use folkmoot_fleet::Host;
 
 #[cfg(doc)]

@@ -21,7 +21,7 @@ use folkmoot_core::conflict::resolver::Prepared;
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, AddressError};
-use folkmoot_core::engine::consensus::OUTCOME;
+use folkmoot_core::engine::conflicts::OUTCOME;
 use folkmoot_core::engine::schemas::{ADVISOR, ADVISOR_MODEL, DEFINITION};
 use futures::StreamExt;
 use serde_json::{Map, Value as Json, json};

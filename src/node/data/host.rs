@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use folkmoot_core::document::{Address, Edit, Write};
-use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{QuorumRequest, QuorumResult};
 use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::paxos::lock::RequestId;
+use folkmoot_core::engine::paxos::{QuorumRequest, QuorumResult};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::Accounts;

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::document::{Address, Document, Write};
-use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::write::WriteError;
-use folkmoot_core::engine::{Awaited, Now, Replica};
+use folkmoot_core::engine::{Awaited, Liveness, Now, Replica};
 
 use crate::data::DataNode;
 

@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use folkmoot_contract::{TrendSample, Trends};
 use folkmoot_core::clock::{Clock, Slot};
-use folkmoot_core::engine::members::detector::Liveness;
-use folkmoot_core::engine::{Now, Replica};
+use folkmoot_core::engine::{Liveness, Now, Replica};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::TaskState;
 use parking_lot::Mutex;

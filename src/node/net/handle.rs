@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::members::standing::Reachability;
-use folkmoot_core::engine::message::Lane;
+use folkmoot_core::engine::message::{Lane, Reachability};
 use tokio::sync::watch;
 
 use super::address;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Instant;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::members::standing::Reachability;
+use folkmoot_core::engine::message::Reachability;
 use libp2p::Multiaddr;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};

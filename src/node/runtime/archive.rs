@@ -7,8 +7,8 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use folkmoot_core::clock::{HybridTime, NodeId};
-use folkmoot_core::engine::disk::log::Contents;
 use folkmoot_core::engine::past::archive_record;
+use folkmoot_core::engine::rows::log::Contents;
 use folkmoot_core::history::archive::{
     Archive, ArchiveError, Damage, Exchange, MemoryFiles, Output, Retention, Selection, Upkeep, View,
 };

@@ -5,9 +5,9 @@ use std::io;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use folkmoot_core::engine::disk::log::Append;
-use folkmoot_core::engine::disk::persist::{DiskWrite, Flush};
 use folkmoot_core::engine::past::archive_record;
+use folkmoot_core::engine::rows::log::Append;
+use folkmoot_core::engine::rows::persist::{DiskWrite, Flush};
 use folkmoot_core::engine::{Input, Ticket};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;

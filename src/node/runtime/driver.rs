@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::conflict::Conflict;
+use folkmoot_core::conflict::detect::RuleCheck;
 use folkmoot_core::conflict::policy::To;
-use folkmoot_core::engine::conflicts::RuleCheck;
 use folkmoot_core::engine::io::Signed;
 use folkmoot_core::engine::keys::Keys;
 use folkmoot_core::engine::members::inquiry;

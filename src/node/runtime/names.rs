@@ -2,9 +2,9 @@
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::collections::IDEMPOTENCY;
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::conflicts::IDEMPOTENCY;
 use folkmoot_fleet::cache::is_copy;
 use folkmoot_fleet::repeats;
 

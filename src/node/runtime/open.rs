@@ -4,11 +4,10 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use folkmoot_core::clock::{ClusterId, NodeId, ReplicaId};
-use folkmoot_core::engine::audit::{Loss, ReadBack};
-use folkmoot_core::engine::disk::persist::{Tree, WriteBatch};
 use folkmoot_core::engine::disk::replay::Replay;
-use folkmoot_core::engine::disk::salvage::Salvage;
+use folkmoot_core::engine::disk::salvage::{Loss, ReadBack, Salvage};
 use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
 use folkmoot_core::engine::{LoadError, Loaded, Loader};
 
 use super::settings::RunError;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Instant;
 
-use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{QuorumError, QuorumRequestId, QuorumResult};
+use folkmoot_core::engine::paxos::lock::RequestId;
+use folkmoot_core::engine::paxos::{QuorumError, QuorumRequestId, QuorumResult};
 use folkmoot_core::engine::timing::Timing;
 use folkmoot_core::engine::{Now, Replica};
 use parking_lot::Mutex;

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::members::detector::Liveness;
-use folkmoot_core::engine::members::standing::{Reachability, Standing};
+use folkmoot_core::engine::message::{Reachability, Standing};
+use folkmoot_core::engine::{Liveness, Replica};
 
 use crate::net::RelayRank;
 use crate::runtime::handle::Runtime;

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{fmt, io};
 
-use folkmoot_core::engine::disk::persist::{RowRef, StoreWrite, Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{RowRef, StoreWrite, Tree, WriteBatch};
 
 use super::contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
 use super::durable::{self, OpenPath};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use folkmoot_core::engine::disk::persist::{StoreWrite, Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{StoreWrite, Tree, WriteBatch};
 
 use super::checked::{Backend, FlatWrites, Order};
 use super::contract::Visit;

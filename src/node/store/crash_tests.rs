@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use folkmoot_core::engine::disk::persist::{Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
 
 use super::conformance_tests::{Random, get};
 use super::{Durability, Store, StoreKind, open};

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use folkmoot_core::engine::disk::persist::{Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
 
 use super::conformance_tests::{Random, cipher, write};
 use super::quarantine::copy_files;

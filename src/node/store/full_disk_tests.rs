@@ -5,7 +5,7 @@ use std::fs;
 use std::ops::ControlFlow;
 use std::process::Command;
 
-use folkmoot_core::engine::disk::persist::{Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
 
 use super::open::backend;
 use super::{Changed, Durability, Store, StoreError, StoreKind};

@@ -1,4 +1,4 @@
-//! The write-ahead log on a real disk. [`folkmoot_core::engine::disk::log`] defines the contents of its files.
+//! The write-ahead log on a real disk. [`folkmoot_core::engine::rows::log`] defines the contents of its files.
 //!
 //! ```text
 //! <data dir>/store/log/<number of the first record>.log
@@ -12,7 +12,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use folkmoot_core::engine::disk::log::{Append, RecordCipher};
+use folkmoot_core::engine::rows::log::{Append, RecordCipher};
 
 use super::checked::{RESERVE_BYTES, check_free};
 use super::contract::{Changed, StoreError};

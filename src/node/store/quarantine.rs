@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use folkmoot_core::engine::disk::persist::Tree;
+use folkmoot_core::engine::rows::persist::Tree;
 use jiff::Timestamp;
 use tempfile::TempDir;
 

@@ -7,7 +7,7 @@
 //!
 //! The checksum covers the key, so it also finds a record in the wrong place.
 
-use folkmoot_core::engine::disk::persist::Tree;
+use folkmoot_core::engine::rows::persist::Tree;
 use xxhash_rust::xxh3::Xxh3Default;
 
 const CHECKSUM_LEN: usize = 8;

@@ -259,7 +259,7 @@ fn sled_error(error: sled::Error) -> StoreError {
 
 #[cfg(test)]
 mod tests {
-    use folkmoot_core::engine::disk::persist::Tree;
+    use folkmoot_core::engine::rows::persist::Tree;
 
     use super::*;
     use crate::store::conformance_tests::write;

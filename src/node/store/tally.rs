@@ -12,7 +12,7 @@
 //!
 //! If a store has lost its last batches completely, its tally still matches. `watermark` detects such a loss.
 
-use folkmoot_core::engine::disk::persist::Tree;
+use folkmoot_core::engine::rows::persist::Tree;
 
 use super::record::seal;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_contract::Durability;
-use folkmoot_core::engine::consensus::lock::NAME_MAX;
+use folkmoot_core::engine::paxos::lock::NAME_MAX;
 use percent_encoding::percent_decode_str;
 
 use super::problem::{Kind, Problem};

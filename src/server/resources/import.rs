@@ -109,7 +109,7 @@ impl From<ImportError> for Problem {
 
 #[cfg(test)]
 mod tests {
-    use folkmoot_core::engine::consensus::QuorumError;
+    use folkmoot_core::engine::paxos::QuorumError;
     use folkmoot_node::{DecideError, WriteError};
 
     use super::*;

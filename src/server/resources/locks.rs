@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use folkmoot_contract::{FencingToken, LockGrant, LockReleased, LockRequest, Locks, Role, Voters, VotersVersion};
 use folkmoot_core::document::collections::Property;
-use folkmoot_core::engine::consensus::QuorumError;
-use folkmoot_core::engine::consensus::lock::{NAME_MAX, RequestId};
+use folkmoot_core::engine::paxos::QuorumError;
+use folkmoot_core::engine::paxos::lock::{NAME_MAX, RequestId};
 use folkmoot_node::cluster::lock::acquire_for_client;
 use folkmoot_node::{Grant, LockError};
 

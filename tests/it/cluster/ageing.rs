@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, Dot, HybridTime, Incarnation, ReplicaId, ReplicaTable, Slot};
 use folkmoot_core::document::batch::{Batch, FullIds, OpRef, OwnSlots, chain};
-use folkmoot_core::engine::consensus::StoreId;
 use folkmoot_core::engine::keys::{Ed25519, Keys};
 use folkmoot_core::engine::message::{Founding, Hello, Message, Round};
+use folkmoot_core::engine::paxos::StoreId;
 use folkmoot_node::net;
 use folkmoot_node::secret::Secret;
 use futures::future::join_all;

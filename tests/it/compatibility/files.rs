@@ -12,10 +12,10 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use folkmoot_core::document::codec::decode_serde;
 use folkmoot_core::engine::Loader;
-use folkmoot_core::engine::consensus::Guard;
-use folkmoot_core::engine::consensus::acceptor::RegisterRecord;
-use folkmoot_core::engine::disk::persist::Tree;
 use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::paxos::Guard;
+use folkmoot_core::engine::paxos::acceptor::RegisterRecord;
+use folkmoot_core::engine::rows::persist::Tree;
 use folkmoot_node::store::{self, Log, StoreKind};
 use serde_json::{Value, json};
 

@@ -8,16 +8,14 @@ use folkmoot_core::clock::{Clock, ClusterId, Dot, HybridTime, Incarnation, NodeI
 use folkmoot_core::document::batch::{Batch, OpRef, OpWriter, OwnSlots, PeerSlots, chain};
 use folkmoot_core::document::codec::{DecodeError, FORMAT_VERSION, Writer, decode_serde};
 use folkmoot_core::document::{CellRef, EntryRef};
-use folkmoot_core::engine::chunk::{CellName, ChunkWriter};
-use folkmoot_core::engine::consensus::{BallotMessage, DurabilityEvidence, Freed, StoreId};
 use folkmoot_core::engine::iblt;
 use folkmoot_core::engine::keys::{Ed25519, Keys};
-use folkmoot_core::engine::members::standing::Standing;
+use folkmoot_core::engine::message::chunk::{CellName, ChunkWriter};
 use folkmoot_core::engine::message::{
-    AskedClock, Beat, ClockEntry, Compared, Digests, Founding, Goal, Hello, HostMetrics, Message, Mode, Overview,
-    Piece, Pulse, Refusal, Round, Timestamps,
+    AskedClock, Beat, ClockEntry, ClockReport, Compared, Digests, Founding, Goal, Hello, HostMetrics, Message, Mode,
+    Overview, Piece, Pulse, Refusal, Round, Standing, Timestamps,
 };
-use folkmoot_core::engine::past::ClockReport;
+use folkmoot_core::engine::paxos::{BallotMessage, DurabilityEvidence, Freed, StoreId};
 use serde_json::json;
 
 use super::fixtures;

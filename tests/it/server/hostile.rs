@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, Incarnation, NodeId, ReplicaId};
-use folkmoot_core::engine::consensus::StoreId;
 use folkmoot_core::engine::message::{Founding, Hello, Message};
+use folkmoot_core::engine::paxos::StoreId;
 use folkmoot_node::net;
 use folkmoot_node::secret::Secret;
 use futures::future::join_all;

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use folkmoot_core::engine::disk::persist::{RowRef, Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{RowRef, Tree, WriteBatch};
 use folkmoot_node::store::FlushStep::{self, Applied, Synced, Written};
 use folkmoot_node::store::{Cipher, OpenError, Store, StoreError, StoreKind, open, open_copy};
 use serde_json::json;

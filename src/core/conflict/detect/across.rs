@@ -1,6 +1,7 @@
 //! Conflicts across documents: limits over a collection, and exclusive values.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde_json::{Map, Value as Json};
 
@@ -11,6 +12,35 @@ use crate::document::rule::{Over, Rule};
 
 /// The current fields of each document in a collection, by `collection/id`.
 pub type Collection = BTreeMap<String, Map<String, Json>>;
+
+/// The rules of some collections, with copies of all documents that they read.
+#[derive(Clone, Debug, Default)]
+pub struct RuleCheck {
+    pub(crate) detectors: BTreeMap<Box<str>, Arc<ConflictDetector>>,
+    pub(crate) copies: BTreeMap<Box<str>, Collection>,
+}
+
+/// The result of a [`RuleCheck`].
+#[derive(Clone, Debug, Default)]
+pub struct BrokenRules {
+    pub(crate) by_collection: Vec<(Box<str>, Vec<Arc<Conflict>>)>,
+    /// Each rule reads all of its documents once.
+    pub(crate) reads: usize,
+}
+
+impl RuleCheck {
+    /// Evaluates the rules. This can take half a second for each rule.
+    pub fn run(self) -> BrokenRules {
+        let (mut broken, copies) = (BrokenRules::default(), |collection: &str| self.copies.get(collection));
+        for (collection, detector) in &self.detectors {
+            let read = looks_at(detector).chain([&**collection]).filter_map(copies);
+            broken.reads += read.map(Collection::len).sum::<usize>() * detector.rules().len();
+            let found = copies(collection).map(|own| across(detector, own, copies)).unwrap_or_default();
+            broken.by_collection.push((collection.clone(), found.into_iter().map(Arc::new).collect()));
+        }
+        broken
+    }
+}
 
 /// The maximum number of document pairs that one rule may evaluate. The limit does not apply if the rule's `where` is
 /// `item.FIELD == id` or `item.FIELD == doc.FIELD`. Such a rule runs as a join and does not visit every pair.

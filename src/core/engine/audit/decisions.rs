@@ -11,7 +11,7 @@ use super::{Audit, Context};
 use crate::clock::{Dot, HybridTime, NodeId};
 use crate::conflict::policy::To;
 use crate::document::address::split_name;
-use crate::engine::conflicts::TOKENS;
+use crate::document::collections::TOKENS;
 use crate::engine::conflicts::escalation::{COLLECTION, ESCALATED};
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
 use crate::history::audit::mark::MARK_REPLICAS_MAX;

@@ -27,8 +27,8 @@ use crate::document::rule::Severity;
 use crate::document::{Sibling, path};
 use crate::engine::Now;
 use crate::engine::checkpoint::Header;
-use crate::engine::consensus::Voters;
 use crate::engine::members::member::Member;
+use crate::engine::paxos::Voters;
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
 use crate::history::audit::{Entry, Kind};
 

@@ -38,9 +38,7 @@ mod restart_tests;
 mod tests;
 
 pub use counts::Counts;
-pub use damage::{Loss, ReadBack};
 pub use imported_chains::ChainImportError;
 pub use log::Audit;
 pub(super) use log::Context;
 pub use look::Verified;
-pub use publish::FIELD;

@@ -6,11 +6,10 @@ use super::{Audit, Context};
 use crate::clock::NodeId;
 use crate::engine::Now;
 use crate::engine::members::Membership;
+use crate::engine::members::member::AUDIT;
 use crate::history::audit::Anchor;
 use crate::history::audit::chain::ANCHOR_MS;
 
-/// The field that holds the anchor in a member's document.
-pub const FIELD: &str = "audit";
 /// The minimum delay between startup and the first anchor. It avoids an extra write while the node is starting.
 const FIRST_MS: u64 = 5_000;
 /// Nodes publish their anchors at different times within a window of `SPREAD_MS * members`. The id of a node determines
@@ -34,7 +33,7 @@ impl Audit {
     /// Returns the anchor from a member's document. Returns `None` unless the anchor has that member's valid signature.
     fn published_anchor_of(&self, node: &NodeId, cx: &Context<'_>) -> Option<Anchor> {
         let view = cx.documents.view(&format!("{}/{node}", crate::engine::members::member::COLLECTION))?;
-        let anchor = view.fields.get(FIELD).and_then(Json::as_str).and_then(|hex| Anchor::from_hex(hex).ok())?;
+        let anchor = view.fields.get(AUDIT).and_then(Json::as_str).and_then(|hex| Anchor::from_hex(hex).ok())?;
         let check =
             |node: &NodeId, message: &[u8; 32], signature: &[u8; 64]| self.keys.verify(node, message, signature);
         (anchor.node == *node && anchor.verify(&check)).then_some(anchor)

@@ -3,9 +3,9 @@
 use serde_json::json;
 
 use super::tests::{records, rules};
-use super::{Loss, ReadBack};
 use crate::engine::Loaded;
-use crate::engine::disk::persist::Tree;
+use crate::engine::disk::salvage::{Loss, ReadBack};
+use crate::engine::rows::persist::Tree;
 use crate::engine::test_cluster::{TestCluster, load};
 use crate::history::audit::Kind;
 use crate::history::audit::row::{key_of, own_range};

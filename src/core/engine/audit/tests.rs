@@ -3,9 +3,9 @@
 use serde_json::{Value as Json, json};
 
 use crate::document::{Edit, Write};
-use crate::engine::disk::persist::Tree;
 use crate::engine::fixture::Fixture;
 use crate::engine::replica::lend;
+use crate::engine::rows::persist::Tree;
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{Awaited, Limits};
 use crate::history::audit::retention::Retention;

@@ -11,7 +11,7 @@ use serde_json::{Map, Value as Json, json};
 use super::decisions::writer_of;
 use super::events::present;
 use super::{Audit, Context};
-use crate::engine::conflicts::TOKENS;
+use crate::document::collections::TOKENS;
 use crate::history::audit::{Entry, Kind};
 
 /// The last recorded state of each token that this node stores.

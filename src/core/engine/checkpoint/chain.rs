@@ -13,10 +13,10 @@ use crate::clock::Dot;
 use crate::document::Document;
 use crate::document::codec::encode_serde;
 use crate::engine::Loader;
-use crate::engine::consensus::Registers;
-use crate::engine::disk::persist::Tree;
 use crate::engine::fingerprint::{cell_hash, document_hash};
 use crate::engine::hooks::Hooks;
+use crate::engine::paxos::Registers;
+use crate::engine::rows::persist::Tree;
 use crate::engine::state::State;
 
 type Result<T> = std::result::Result<T, CheckpointError>;

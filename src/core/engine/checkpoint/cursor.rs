@@ -8,7 +8,7 @@ use super::{CheckpointError, Header};
 use crate::document::batch::check_name;
 use crate::document::codec::decode_serde;
 use crate::document::page::Page;
-use crate::engine::consensus::Registers;
+use crate::engine::paxos::Registers;
 
 /// No document has this many pages. It would take at least 32 GiB.
 const PAGES_MAX: usize = 1 << 24;

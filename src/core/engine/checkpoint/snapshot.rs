@@ -11,10 +11,10 @@ use super::pages::SavedPages;
 use super::{CheckpointError, Header};
 use crate::clock::ReplicaId;
 use crate::document::codec::encode_serde;
-use crate::engine::consensus::{Consensus, Registers};
+use crate::engine::consensus::Consensus;
 use crate::engine::context::Context;
-use crate::engine::disk::rows::ReplicaMark;
-use crate::engine::state::Named;
+use crate::engine::paxos::Registers;
+use crate::engine::state::{Named, ReplicaMark};
 use crate::engine::{Deferred, Loaded, Mutant};
 
 /// A part ends after the document that brings it to this size. A thread compresses a part in about a millisecond.

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
-use super::change_log::NAMES_MAX;
 use super::{Chain, Checkpoint, CheckpointError, Header, Mark, Seen, Snapshot, check_file};
 use crate::crdt::Value;
 use crate::document::{Edit, Write};
 use crate::engine::Event;
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::message::LISTED_MAX;
-use crate::engine::consensus::{FieldsChange, QuorumReply, Registers};
+use crate::engine::paxos::lock::RequestId;
+use crate::engine::paxos::message::LISTED_MAX;
+use crate::engine::paxos::{FieldsChange, QuorumReply, Registers};
+use crate::engine::state::change_log::NAMES_MAX;
 use crate::engine::test_cluster::TestCluster;
 
 fn settled(nodes: usize) -> TestCluster {

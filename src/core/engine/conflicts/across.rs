@@ -8,10 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::detection::emit_difference;
-use super::{Conflicts, Context, Documents, Finding, collection_of};
-use crate::conflict::Conflict;
-use crate::conflict::detect::across::{self, Collection, DOCUMENTS_MAX};
-use crate::conflict::detector::ConflictDetector;
+use super::{Conflicts, Context, Documents, Finding};
+use crate::conflict::detect::across::{self, BrokenRules, Collection, DOCUMENTS_MAX, RuleCheck};
+use crate::document::address::collection_of;
 use crate::engine::Output;
 use crate::engine::work::{Budget, cost_of, count_visits};
 
@@ -23,35 +22,6 @@ const ACROSS_MS: u64 = 1_000;
 const READ_A_MS: u64 = 10;
 /// To copy a document takes as long as to visit this many documents.
 const COPY_COST: usize = 8;
-
-/// The rules of some collections, with copies of all documents that they read.
-#[derive(Clone, Debug, Default)]
-pub struct RuleCheck {
-    detectors: BTreeMap<Box<str>, Arc<ConflictDetector>>,
-    copies: BTreeMap<Box<str>, Collection>,
-}
-
-/// The result of a [`RuleCheck`].
-#[derive(Clone, Debug, Default)]
-pub struct BrokenRules {
-    by_collection: Vec<(Box<str>, Vec<Arc<Conflict>>)>,
-    /// Each rule reads all of its documents once.
-    reads: usize,
-}
-
-impl RuleCheck {
-    /// Evaluates the rules. This can take half a second for each rule.
-    pub fn run(self) -> BrokenRules {
-        let (mut broken, copies) = (BrokenRules::default(), |collection: &str| self.copies.get(collection));
-        for (collection, detector) in &self.detectors {
-            let read = across::looks_at(detector).chain([&**collection]).filter_map(copies);
-            broken.reads += read.map(Collection::len).sum::<usize>() * detector.rules().len();
-            let found = copies(collection).map(|own| across::across(detector, own, copies)).unwrap_or_default();
-            broken.by_collection.push((collection.clone(), found.into_iter().map(Arc::new).collect()));
-        }
-        broken
-    }
-}
 
 /// The check that is being prepared.
 #[derive(Debug, Default)]

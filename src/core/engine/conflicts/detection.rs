@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::list::{Detection, Difference};
 use super::scans::Affected;
-use super::{Conflicts, Context, Documents, Finding, collection_of, escalation};
+use super::{Conflicts, Context, Documents, Finding, escalation};
 use crate::conflict::advice::suggest;
 use crate::conflict::detect::across::has_rules;
 use crate::conflict::detect::{of_deletion, within};
@@ -20,6 +20,7 @@ use crate::conflict::policy::Escalate;
 use crate::conflict::variables::{STEPS_MAX, Spent};
 use crate::conflict::{Conflict, Policy, dispute};
 use crate::document::Document;
+use crate::document::address::collection_of;
 use crate::document::collections::Property;
 use crate::document::leftovers::LostEdits;
 use crate::engine::outbox::Outbox;

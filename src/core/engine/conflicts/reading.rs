@@ -6,10 +6,11 @@
 
 use std::sync::Arc;
 
-use super::{Conflicts, collection_of};
+use super::Conflicts;
 use crate::conflict::detector::{InForce, Settlement, put_settled};
 use crate::conflict::variables::Spent;
 use crate::conflict::{Policies, dispute};
+use crate::document::address::collection_of;
 use crate::document::collections::Property;
 use crate::document::{Document, DocumentView, Sibling};
 use crate::engine::schemas::Schemas;

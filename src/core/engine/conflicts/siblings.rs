@@ -5,11 +5,13 @@ use std::sync::Arc;
 use serde_json::Value as Json;
 use smallvec::smallvec;
 
-use super::{Conflicts, Context, Documents, Finding, MAILBOXES, REPEATS, collection_of};
+use super::{Conflicts, Context, Documents, Finding};
 use crate::clock::Dot;
 use crate::conflict::dispute::COLLECTION as DISPUTES;
 use crate::crdt::collaborative::{Cells, anchors};
 use crate::crdt::{FieldKind, Live, State, Value, json, map};
+use crate::document::address::collection_of;
+use crate::document::collections::{MAILBOXES, REPEATS};
 use crate::document::view::print_dot;
 use crate::document::{CellKey, EntryRef, Sibling, path, reading};
 use crate::engine::state::NewSibling;

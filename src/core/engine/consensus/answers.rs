@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::acceptor::RegisterRecord;
-use super::request::{GUARD, VOTERS};
 use super::state::Action;
 use super::sweep::Sweep;
-use super::{Answer, BallotMessage, Consensus, Context, Due, Guard, Question};
+use super::{Consensus, Context};
 use crate::clock::NodeId;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Now;
+use crate::engine::paxos::acceptor::RegisterRecord;
+use crate::engine::paxos::request::{GUARD, VOTERS};
+use crate::engine::paxos::{Answer, BallotMessage, Due, Guard, Question};
 
 /// The delay before the first voter checks that an accepted value was published, in µs. The second voter waits twice as
 /// long, and so on.

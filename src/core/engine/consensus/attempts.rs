@@ -6,16 +6,17 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::freed::has_document;
-use super::lock::{LockChange, LockVerdict};
-use super::request::{GUARD, PreparedRequest};
 use super::state::Action;
-use super::{
-    Answer, Ballot, BallotMessage, Consensus, Context, FieldsOutcome, Lock, Promise, Proposal, Question, QuorumError,
-    QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Step, Voter, Voters,
-};
+use super::{Consensus, Context};
 use crate::clock::NodeId;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Event;
+use crate::engine::paxos::lock::{LockChange, LockVerdict};
+use crate::engine::paxos::request::{GUARD, PreparedRequest};
+use crate::engine::paxos::{
+    Answer, Ballot, BallotMessage, FieldsOutcome, Lock, Promise, Proposal, Question, QuorumError, QuorumReply,
+    QuorumRequest, QuorumRequestId, QuorumResult, Step, Voter, Voters,
+};
 
 /// The maximum number of registers with a running request.
 const RUNNING_MAX: usize = 1_024;

@@ -10,21 +10,12 @@
 
 use std::collections::BTreeSet;
 
-use super::request::GUARD;
-use super::{Consensus, Context, Fields};
+use super::{Consensus, Context};
 use crate::clock::{Clock, Slot};
 use crate::engine::hooks::Mutant;
 use crate::engine::members::peer::Link;
-
-/// What a voter remembers about the registers that it has freed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Freed {
-    /// The version of the voters after the last recovery, or 0. A recovery starts the clock again, because some ops of
-    /// the old clock may be lost with the old voters.
-    pub since: u64,
-    /// Covers the writes that published the last decisions of these registers.
-    pub clock: Clock,
-}
+use crate::engine::paxos::request::GUARD;
+use crate::engine::paxos::{Fields, Freed};
 
 /// A page of the clock on the disk: `since` (only in the first page), and the slot and the seq of each entry.
 pub(super) type Row = (u64, Vec<(u32, u64)>);
@@ -32,27 +23,23 @@ pub(super) type Row = (u64, Vec<(u32, u64)>);
 /// The number of slots in a page. A change writes only its own page, which has about 2 KB.
 const PAGE_SLOTS: u32 = 256;
 
-impl Freed {
-    /// The pages that may differ from those of `other`.
-    pub(super) fn changed_pages(&self, other: &Self) -> BTreeSet<u32> {
-        let pages = self.clock.differences(&other.clock).map(|(slot, ..)| slot.0 / PAGE_SLOTS);
-        pages.chain((self.since != other.since).then_some(0)).collect()
-    }
+/// The pages that may differ from those of `other`.
+pub(super) fn changed_pages(freed: &Freed, other: &Freed) -> BTreeSet<u32> {
+    let pages = freed.clock.differences(&other.clock).map(|(slot, ..)| slot.0 / PAGE_SLOTS);
+    pages.chain((freed.since != other.since).then_some(0)).collect()
+}
 
-    /// `None` for an empty page.
-    pub(super) fn row(&self, page: u32) -> Option<Row> {
-        let entries = (page * PAGE_SLOTS..(page + 1) * PAGE_SLOTS).map(|slot| (slot, self.clock.get(Slot(slot))));
-        let row: Row = (if page == 0 { self.since } else { 0 }, entries.filter(|(_, seq)| *seq > 0).collect());
-        (row != Row::default()).then_some(row)
-    }
+/// `None` for an empty page.
+pub(super) fn page_row(freed: &Freed, page: u32) -> Option<Row> {
+    let entries = (page * PAGE_SLOTS..(page + 1) * PAGE_SLOTS).map(|slot| (slot, freed.clock.get(Slot(slot))));
+    let row: Row = (if page == 0 { freed.since } else { 0 }, entries.filter(|(_, seq)| *seq > 0).collect());
+    (row != Row::default()).then_some(row)
+}
 
-    /// `None` if the row names a slot that does not exist.
-    pub(super) fn load_row(&mut self, (since, entries): Row, slots: usize) -> Option<()> {
-        self.since = self.since.max(since);
-        entries
-            .into_iter()
-            .try_for_each(|(slot, seq)| ((slot as usize) < slots).then(|| self.clock.set(Slot(slot), seq)))
-    }
+/// `None` if the row names a slot that does not exist.
+pub(super) fn load_row(freed: &mut Freed, (since, entries): Row, slots: usize) -> Option<()> {
+    freed.since = freed.since.max(since);
+    entries.into_iter().try_for_each(|(slot, seq)| ((slot as usize) < slots).then(|| freed.clock.set(Slot(slot), seq)))
 }
 
 impl Consensus {

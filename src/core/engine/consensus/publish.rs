@@ -4,14 +4,15 @@
 //! later that the accepted value is in the document. If the value is missing, the voter asks a quorum for the decided
 //! value and writes it.
 
-use super::lock::RequestId;
-use super::request::GUARD;
-use super::{Consensus, Context, Fields, FieldsChange, QuorumRequest};
+use super::{Consensus, Context};
 use crate::crdt::quorum::Decided;
 use crate::document::decided::plan_decided;
 use crate::document::plan::PlannedOp;
 use crate::document::view::exists;
 use crate::engine::io::Now;
+use crate::engine::paxos::lock::RequestId;
+use crate::engine::paxos::request::GUARD;
+use crate::engine::paxos::{Fields, FieldsChange, QuorumRequest};
 use crate::engine::state::State;
 
 /// The ops that write the missing decided fields. If the document does not exist, there are none: only the register

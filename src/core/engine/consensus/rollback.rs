@@ -10,29 +10,16 @@
 //! An idle voter writes no ops, but it still makes promises. So it also counts its commits with votes, and reports this
 //! number. The peers keep whichever has risen last.
 
-use serde::{Deserialize, Serialize};
-
 use super::state::Action;
-use super::{Consensus, Context, StoreId, Voter};
-use crate::clock::{Incarnation, NodeId, ReplicaId, ReplicaTable, Slot};
+use super::{Consensus, Context};
+use crate::clock::{NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
 use crate::engine::members::peer::Peer;
+use crate::engine::paxos::{DurabilityEvidence, StoreId, Voter};
 
 /// Marks a [`DurabilityEvidence::seq`] as a number of commits with votes. No op has such a seq.
 const VOTES: u64 = 1 << 63;
-
-/// The last report of a node: the number of its own ops that are durable. Reports from its earlier starts are not
-/// needed. A disk that was rolled back to an earlier start lacks all ops in the last report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DurabilityEvidence {
-    /// The id of the node's acceptor store at that time.
-    pub store: StoreId,
-    /// Tells the replicas of one node apart.
-    pub incarnation: Incarnation,
-    /// The last durable op of that incarnation, or the number of commits with votes in that store.
-    pub seq: u64,
-}
 
 impl Consensus {
     /// The state of the disk at this start, in the terms of the evidence.
@@ -119,10 +106,11 @@ impl Consensus {
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::super::Voters;
-    use super::super::tests::voter;
     use super::*;
-    use crate::engine::disk::persist::WriteBatch;
+    use crate::clock::Incarnation;
+    use crate::engine::paxos::Voters;
+    use crate::engine::paxos::samples::voter;
+    use crate::engine::rows::persist::WriteBatch;
 
     const NODE: NodeId = NodeId([1; 32]);
 

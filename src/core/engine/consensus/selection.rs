@@ -9,11 +9,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{Consensus, Context, Voter, Voters};
+use super::{Consensus, Context};
 use crate::clock::NodeId;
+use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
-use crate::engine::members::detector::Liveness;
-use crate::engine::members::standing::{Reachability, Standing};
+use crate::engine::message::{Reachability, Standing};
+use crate::engine::paxos::{Voter, Voters};
 
 /// Neither an absent voter nor a NAT shrinks the set below this size. A smaller set survives no failure.
 const VOTERS_MIN: usize = 3;

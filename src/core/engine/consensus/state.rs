@@ -6,37 +6,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub use folkmoot_base::lock::QuorumError;
-
 use super::attempts::Running;
-use super::lock::Watch;
 use super::storage::Storage;
 use super::survey::Survey;
 use super::sweep::Sweep;
 use super::transfer::Transfer;
-use super::{Acceptor, BallotMessage, DurabilityEvidence, Freed, Promise, QuorumReply, StoreId, Voter, Voters};
 use crate::clock::{Clock, Incarnation, NodeId, ReplicaId};
-use crate::engine::Config;
 use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
 use crate::engine::io::{Event, Now};
-use crate::engine::members::detector::Liveness;
 use crate::engine::members::member::Members;
-use crate::engine::members::overview::Overview;
 use crate::engine::members::peer::{Peer, Peers};
-use crate::engine::members::standing::Standing;
+use crate::engine::message::{Overview, Standing};
+use crate::engine::paxos::lock::Watch;
+use crate::engine::paxos::{
+    Acceptor, BallotMessage, Due, DurabilityEvidence, Freed, Promise, QuorumError, QuorumRequestId, QuorumResult,
+    StoreId, Voter, Voters,
+};
 use crate::engine::state::State;
 use crate::engine::timing::Timing;
-
-/// The id of one request to the voters.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct QuorumRequestId(pub u64);
-
-/// The result of one request.
-pub type QuorumResult = Result<QuorumReply, QuorumError>;
-
-/// An answer, and the node that waits for it.
-pub type Due = (NodeId, BallotMessage);
+use crate::engine::{Config, Liveness};
 
 /// The time, and the other nodes as the replica sees them now.
 pub(in crate::engine) struct Context<'a> {

@@ -9,16 +9,17 @@ use std::sync::Arc;
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::acceptor::RegisterRecord;
-use super::lock::Watch;
-use super::request::GUARD;
 use super::state::Action;
 use super::sweep::Sweep;
 use super::transfer::Transfer;
-use super::{Acceptor, BallotMessage, BallotTally, Consensus, Due, DurabilityEvidence, Freed, StoreId, Voter, Voters};
+use super::{BallotTally, Consensus, freed};
 use crate::clock::{NodeId, ReplicaId};
 use crate::document::codec::{DecodeError, decode_serde, encode_serde};
-use crate::engine::disk::persist::{Tree, WriteBatch};
+use crate::engine::paxos::acceptor::RegisterRecord;
+use crate::engine::paxos::lock::Watch;
+use crate::engine::paxos::request::GUARD;
+use crate::engine::paxos::{Acceptor, BallotMessage, Due, DurabilityEvidence, Freed, StoreId, Voter, Voters};
+use crate::engine::rows::persist::{Tree, WriteBatch};
 use crate::engine::timing::Timing;
 
 /// The maximum number of old registers to remove in one step. With this limit, a step takes a few milliseconds.
@@ -63,10 +64,10 @@ impl Storage {
     }
 
     fn put_freed(&mut self, before: &Freed, now: &Freed) {
-        for page in now.changed_pages(before) {
+        for page in freed::changed_pages(now, before) {
             let key = [FREED, &page.to_be_bytes()].concat();
-            before.row(page).iter().for_each(|row| self.remove(key.clone(), row));
-            now.row(page).iter().for_each(|row| self.put(key.clone(), None, row));
+            freed::page_row(before, page).iter().for_each(|row| self.remove(key.clone(), row));
+            freed::page_row(now, page).iter().for_each(|row| self.put(key.clone(), None, row));
         }
     }
 
@@ -157,7 +158,7 @@ impl Consensus {
                     self.acceptor.restore(name, held);
                 }
                 _ if key.starts_with(FREED) => {
-                    self.freed.load_row(decode_serde(row)?, slots).ok_or(DecodeError::Bounds("a slot"))?;
+                    freed::load_row(&mut self.freed, decode_serde(row)?, slots).ok_or(DecodeError::Bounds("a slot"))?;
                     self.freed_revision = 1;
                 }
                 _ if key == VOTERS => {

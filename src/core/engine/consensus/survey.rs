@@ -3,16 +3,17 @@
 //! A survey uses no ballot, so it disturbs no proposer. For each register it keeps the value with the highest ballot.
 //! That value includes every decision made before the survey began. It may also include a request that is undecided.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::message::LISTED_MAX;
 use super::state::Action;
-use super::{
-    Accepted, BallotMessage, Consensus, Context, QuorumError, QuorumReply, QuorumRequestId, QuorumResult, Voter, Voters,
-};
+use super::{Consensus, Context};
 use crate::clock::NodeId;
 use crate::engine::io::Event;
+use crate::engine::paxos::message::LISTED_MAX;
+use crate::engine::paxos::{
+    Accepted, BallotMessage, QuorumError, QuorumReply, QuorumRequestId, QuorumResult, Registers, Voter, Voters,
+};
 
 /// The maximum number of surveys that run at once.
 const SURVEYS_MAX: usize = 4;
@@ -20,9 +21,6 @@ const SURVEYS_MAX: usize = 4;
 const SILENCE_US: u64 = 2_000_000;
 /// An answer ends after the register that brings it to this size.
 const PAGE_BYTES: usize = 128 << 10;
-
-/// The accepted values of registers, by name.
-pub type Registers = BTreeMap<String, Accepted>;
 
 #[derive(Debug)]
 pub(super) struct Survey {

@@ -26,22 +26,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::fields::Decided;
 use super::freed::has_document;
-use super::lock::Holding;
-use super::message::LISTED_MAX;
-use super::request::{GUARD, VotersChange};
 use super::state::Action;
-use super::{BallotMessage, Consensus, Context, Freed, Guard, QuorumRequest, Voter, Voters};
+use super::{Consensus, Context};
 use crate::clock::{Clock, NodeId};
 use crate::crdt::quorum;
 use crate::document::decided::{decided_cells, plan_decided};
 use crate::document::view::exists;
 use crate::document::{CellRef, Document};
 use crate::engine::hooks::Mutant;
+use crate::engine::paxos::fields::Decided;
+use crate::engine::paxos::lock::Holding;
+use crate::engine::paxos::message::{Idle, LISTED_MAX};
+use crate::engine::paxos::request::{GUARD, VotersChange};
+use crate::engine::paxos::{BallotMessage, Freed, Guard, QuorumRequest, Voter, Voters};
 
 /// The maximum number of registers to check in one step. With this limit, a step takes a few milliseconds.
 const LOOKED_AT: usize = 2_048;
@@ -61,16 +61,6 @@ const CROWDED_PAUSE_US_MAX: u64 = 2 * PASS_US;
 const CHECKED_BYTES: usize = 64 << 10;
 /// The maximum number of registers to repair for one `Idle` message.
 const REPAIRED_AT_ONCE: usize = 16;
-
-/// An idle register at one voter.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Idle {
-    pub register: String,
-    /// True if the register has decided fields.
-    is_decided: bool,
-    /// A hash of the accepted value. `None` if this voter accepted no value.
-    value: Option<u128>,
-}
 
 #[derive(Debug, Default)]
 pub struct Sweep {

@@ -9,42 +9,20 @@ use std::collections::VecDeque;
 
 use serde_json::json;
 
-use super::lock::{LockChange, LockVerdict, RequestId, Waiter};
-use super::{
-    Ballot, FieldsChange, FieldsVerdict, QuorumError, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult,
-    StoreId, Voter,
-};
-use crate::clock::{Incarnation, NodeId, ReplicaId};
-use crate::engine::disk::persist::Tree;
 use crate::engine::incident::Incident;
 use crate::engine::io::Event;
-use crate::engine::members::standing::Standing;
+use crate::engine::message::Standing;
+use crate::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Waiter};
+use crate::engine::paxos::samples::{acquire, queue, waiter};
+use crate::engine::paxos::{
+    FieldsChange, FieldsVerdict, QuorumError, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, StoreId, Voter,
+};
+use crate::engine::rows::persist::Tree;
 use crate::engine::test_cluster::TestCluster;
-
-pub(super) fn voter(n: u8) -> Voter {
-    Voter { node: NodeId([n; 32]), store: StoreId([n; 16]) }
-}
-
-pub(super) fn ballot(round: u64, by: u8) -> Ballot {
-    Ballot { round, by: ReplicaId { node: NodeId([by; 32]), incarnation: Incarnation([by; 16]) } }
-}
-
-/// A waiter with a lease that is longer than any test.
-pub(super) fn waiter(n: u128) -> Waiter {
-    Waiter { holder: format!("h{n}"), request: RequestId(n), lease_ms: 60_000 }
-}
-
-pub(super) fn acquire(n: u128) -> LockChange {
-    LockChange::Acquire { waiter: waiter(n), waits: false, expired: None }
-}
 
 /// Acquires the lock for a lease of two seconds.
 fn acquire_briefly(n: u128) -> LockChange {
     LockChange::Acquire { waiter: Waiter { lease_ms: 2_000, ..waiter(n) }, waits: false, expired: None }
-}
-
-pub(super) fn queue(n: u128) -> LockChange {
-    LockChange::Acquire { waiter: waiter(n), waits: true, expired: None }
 }
 
 impl TestCluster {

@@ -3,17 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::message::LISTED_MAX;
-use super::request::{VOTERS, VotersChange};
 use super::selection::Selection;
 use super::state::Action;
-use super::{
-    BallotMessage, Consensus, Context, Freed, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Voter, Voters,
-};
+use super::{Consensus, Context};
 use crate::clock::{Clock, NodeId};
+use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Event;
-use crate::engine::members::detector::Liveness;
+use crate::engine::paxos::message::LISTED_MAX;
+use crate::engine::paxos::request::{VOTERS, VotersChange};
+use crate::engine::paxos::{
+    BallotMessage, Freed, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Voter, Voters,
+};
 
 /// The maximum number of registers to transfer at once.
 const AT_ONCE: usize = 16;

@@ -1,28 +1,21 @@
-//! The data that a replica asks its disk to store.
+//! Decides when the replica writes its [`rows`](super::rows), and reads them at a start.
 //!
 //! A *commit* appends one record to the write-ahead log, and costs one sync. A *flush* writes the changes of many
 //! commits to the store. A start loads the store, and replays the records after the last flush.
 //!
 //! | | |
 //! |---|---|
-//! | [`persistence`], [`timer`] | when to commit and when to flush |
-//! | [`persist`] | the writes that the replica asks for |
-//! | [`journal`] | the changes in a record |
-//! | [`log`] | the files of the log, and how to tell damage from a torn write |
-//! | [`rows`] | the rows of the store, and loading them |
+//! | [`persistence`] | when to commit and when to flush |
+//! | [`load`] | loading the rows of the store |
 //! | [`replay`] | applying the log at a start |
 //! | [`salvage`] | recovering data from a damaged store |
 //! | [`removal`] | when removal records can be deleted |
 
-pub mod journal;
-pub mod log;
-pub mod persist;
+pub mod load;
 pub(crate) mod persistence;
 pub(crate) mod removal;
 pub mod replay;
-pub mod rows;
 pub mod salvage;
-pub(crate) mod timer;
 
 #[cfg(test)]
 mod tests;

@@ -11,16 +11,16 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::journal::Change;
-use super::log::{Append, Header};
-use super::persist::{DiskWrite, Flush, StoreWrite, Tree, WriteBatch};
 use super::replay::LoadedLog;
-use super::rows::{CLUSTER, POSITION};
 use crate::clock::{Clock, ClusterId, NodeId};
-use crate::engine::consensus::{Due, StoreId};
-use crate::engine::context::Identity;
+use crate::engine::keys::Identity;
 use crate::engine::limits::PERSIST_RETRY_MS;
 use crate::engine::outbox::Outbox;
+use crate::engine::paxos::{Due, StoreId};
+use crate::engine::rows::journal::Change;
+use crate::engine::rows::keys::{CLUSTER, POSITION};
+use crate::engine::rows::log::{Append, Header};
+use crate::engine::rows::persist::{DiskWrite, Flush, StoreWrite, Tree, WriteBatch};
 use crate::engine::state::State;
 use crate::engine::{Config, Event, Limits, Mutant, Now, Output, Ticket};
 

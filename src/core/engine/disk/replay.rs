@@ -6,16 +6,17 @@
 
 use std::collections::BTreeMap;
 
-use super::journal::Change;
-use super::log::{Contents, Header, RecordCipher};
-use super::persist::{StoreWrite, Tree};
-use super::rows::{LoadError, Loaded, PortableBatch, RESTORED};
+use super::load::{LoadError, Loaded};
 use crate::clock::{Dot, ReplicaId};
 use crate::document::batch::{Batch, FullIds, chain};
 use crate::document::codec::DecodeError;
 use crate::document::{CellRef, EntryRef};
 use crate::engine::Mutant;
 use crate::engine::hooks::Hooks;
+use crate::engine::rows::journal::{Change, PortableBatch};
+use crate::engine::rows::keys::RESTORED;
+use crate::engine::rows::log::{Contents, Header, RecordCipher};
+use crate::engine::rows::persist::{StoreWrite, Tree};
 use crate::engine::state::State;
 
 /// The rows of the trees that are not part of the state.

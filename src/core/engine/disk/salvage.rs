@@ -2,13 +2,36 @@
 //!
 //! The promises of the voter are never recovered. A voter that remembers only some of them must not vote.
 
-use super::journal::Change;
-use super::log::{Contents, Header, RecordCipher, corrected};
-use super::persist::{StoreWrite, Tree, WriteBatch};
 use super::replay::SideRows;
-use super::rows::{CLUSTER, POSITION};
 use crate::clock::{ClusterId, NodeId, ReplicaId};
-use crate::engine::audit::ReadBack;
+use crate::engine::rows::journal::Change;
+use crate::engine::rows::keys::{CLUSTER, POSITION};
+use crate::engine::rows::log::{Contents, Header, RecordCipher, corrected};
+use crate::engine::rows::persist::{StoreWrite, Tree, WriteBatch};
+
+/// Details about a damaged store. Empty if nothing is known.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Loss {
+    /// The damage that was found.
+    pub reason: String,
+    /// The directory to which the damaged store was moved. It is next to the new store.
+    pub set_aside: String,
+    /// The numbers of rows that could still be read. Not every tree is listed.
+    pub trees: Vec<ReadBack>,
+}
+
+/// Counts the rows that could still be read from one tree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadBack {
+    /// The name of the tree in the store.
+    pub tree: &'static str,
+    /// The number of readable rows.
+    pub rows: u64,
+    /// The number of rows that exist but cannot be trusted.
+    pub bad: u64,
+    /// True if all of the tree could be read, as far as the backend knows.
+    pub whole: bool,
+}
 
 /// Takes the intact rows of [`Salvage::TREES`], and then the files of the log, oldest first.
 #[derive(Debug)]

@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use super::persist::DiskWrite;
 use super::salvage::Salvage;
 use crate::clock::ClusterId;
 use crate::document::{Address, Write};
-use crate::engine::consensus::BallotMessage;
+use crate::engine::paxos::BallotMessage;
+use crate::engine::rows::persist::DiskWrite;
 use crate::engine::test_cluster::{TestCluster, load, load_with};
 use crate::engine::{Awaited, Limits, Loaded};
 

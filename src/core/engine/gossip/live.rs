@@ -7,14 +7,14 @@
 
 use std::collections::BTreeMap;
 
-use super::outgoing::relay;
 use crate::clock::{Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OwnSlots, PeerSlots, chain};
 use crate::document::codec::DecodeError;
 use crate::engine::context::Context;
-use crate::engine::disk::rows::PortableBatch;
 use crate::engine::io::Signed;
 use crate::engine::members::fence::FenceState;
+use crate::engine::outgoing::send_live;
+use crate::engine::rows::journal::PortableBatch;
 use crate::engine::sync::Synchronizer;
 use crate::engine::sync::asked::check_twin;
 use crate::engine::{Incident, Limits, Mutant, Output};
@@ -242,6 +242,16 @@ fn try_apply(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Contex
     cx.state.clock.raise(batch.replica, batch.last());
     on_applied(from, batch, ops, cx);
     Ok(())
+}
+
+/// Forwards a batch along the tree, with the signature of its origin. In a full mesh, nobody forwards.
+fn relay(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) {
+    let origin = cx.state.replica_table.id(batch.replica).node;
+    let to = cx.membership.tree().map(|tree| tree.passes_on(Some(&from), &origin)).unwrap_or_default();
+    if !to.is_empty() {
+        let batch = Batch { ops: &batch.encode_ops(ops, OwnSlots), ..*batch };
+        cx.out.tally.batches_relayed += send_live(batch, false, &to, cx.state, cx.peers, cx.config, cx.out);
+    }
 }
 
 /// The seq up to which this node has applied the ops of the batch's replica.

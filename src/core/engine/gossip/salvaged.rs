@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use super::live::Parked;
 use crate::clock::ReplicaId;
 use crate::engine::context::Context;
-use crate::engine::disk::rows::PortableBatch;
 use crate::engine::members::fence::FenceState;
+use crate::engine::rows::journal::PortableBatch;
 use crate::engine::state::State;
 use crate::engine::sync::Synchronizer;
 

@@ -5,11 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use super::detector::Liveness;
 use super::membership::Context;
 use super::{Membership, MembershipView};
 use crate::clock::{NodeId, ReplicaId};
-use crate::engine::{Event, Now};
+use crate::engine::{Event, Liveness, Now};
 
 /// For each member, the start that is at work, and the last start that has stopped to be.
 #[derive(Debug, Default)]

@@ -9,8 +9,8 @@ use super::membership::Context;
 use super::peer::Peer;
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
-use crate::engine::consensus::Voters;
 use crate::engine::message::Message;
+use crate::engine::paxos::Voters;
 use crate::engine::{Event, Mutant};
 
 impl<'a> MembershipView<'a> {

@@ -3,17 +3,7 @@
 
 use std::collections::VecDeque;
 
-/// The status of a peer, as this node sees it. Failure detection never evicts a member.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Liveness {
-    /// The peer's heartbeats arrive.
-    Alive,
-    /// The peer's heartbeats are overdue.
-    Suspect,
-    /// The peer counts as unreachable.
-    Down,
-}
+use crate::engine::Liveness;
 
 const INTERVALS_MAX: usize = 64;
 /// The minimum standard deviation of the intervals. Expect this much jitter on any network.

@@ -4,16 +4,16 @@
 
 use serde_json::json;
 
-use super::detector::Liveness;
 use super::{MembershipView, member};
 use crate::clock::NodeId;
 use crate::crdt::Value;
 use crate::document::plan::Edit;
 use crate::document::{Address, AddressError};
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumResult};
+use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Now;
+use crate::engine::paxos::lock::RequestId;
+use crate::engine::paxos::{FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumResult};
 
 /// The decided field of the member's document. It records who evicted the member, and when.
 const EVICTED: &str = "evicted";

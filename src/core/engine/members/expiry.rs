@@ -32,29 +32,6 @@ const AGAIN_MS: u64 = 10_000;
 /// The number of documents in one write.
 const WRITTEN_AT_ONCE: usize = 64;
 
-/// Says when the cluster gives up on a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Expiry {
-    /// The member expires when the voters have not reached it for this long, in ms.
-    pub after_ms: u64,
-    /// True for a host that is not expected to return. It never votes, its loss raises no alert, and its worker, its
-    /// instances and its capacity end with it.
-    pub is_ephemeral: bool,
-}
-
-impl Expiry {
-    /// Three days, as in Consul.
-    pub const LASTING: Self = Self { after_ms: 72 * 3_600_000, is_ephemeral: false };
-    /// Five minutes.
-    pub const EPHEMERAL: Self = Self { after_ms: 300_000, is_ephemeral: true };
-}
-
-impl Default for Expiry {
-    fn default() -> Self {
-        Self::LASTING
-    }
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Absences {
     /// For how long each lost member has been absent, in ms. Empty unless this node is a voter with a quorum.

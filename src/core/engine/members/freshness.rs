@@ -11,14 +11,14 @@
 //! Most [quiet](super::probes) peers have not answered for many seconds. So the last answers stand in for all of them.
 //! That is enough to see that a timer is due. Before a timer deletes, the node asks all peers.
 
-use super::detector::Liveness;
 use super::membership::Context;
 use super::peer::Peer;
-use super::probes::{Beat, CLOSE_MS};
+use super::probes::CLOSE_MS;
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
 use crate::engine::limits::HEARTBEAT_MS;
-use crate::engine::{Mutant, Now};
+use crate::engine::message::{Beat, Timestamps};
+use crate::engine::{Liveness, Mutant, Now};
 
 /// A longer pause between two ticks means that the process was frozen, in ms.
 const FROZEN_MS: u64 = 2_000;
@@ -30,15 +30,6 @@ const DIAL_MS: u64 = 2_000;
 const ALONE_MS: u64 = 10_000;
 /// A node is up to date if it is synced up to this long ago, in ms. On a good link, that is three heartbeats at most.
 const UP_TO_DATE_MS: u64 = 3_000;
-
-/// The times in a heartbeat, in ms of the monotonic clocks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Timestamps {
-    /// The sender's time.
-    pub sent_ms: u64,
-    /// The latest `sent_ms` that the sender has got on this link, or 0.
-    pub echo_ms: u64,
-}
 
 #[derive(Debug)]
 pub(super) struct Freshness {

@@ -5,11 +5,9 @@
 //! either, because a node stores the id before it catches up.
 
 use super::{Membership, MembershipView};
-use crate::engine::disk::persist::{Tree, WriteBatch};
-use crate::engine::disk::rows::Loaded;
-
-/// The key of the row that stores the flag, as one byte. The row changes in the commit that brings the data.
-pub(in crate::engine) const HAS_DATA: &[u8] = b"has-data";
+use crate::engine::disk::load::Loaded;
+use crate::engine::rows::keys::HAS_DATA;
+use crate::engine::rows::persist::{Tree, WriteBatch};
 
 #[derive(Debug)]
 pub(super) struct DataFlag {

@@ -5,30 +5,16 @@
 //! the metrics of all hosts asks the voters. Without a voter, it asks its neighbours.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use super::detector::Liveness;
 use super::membership::Context;
 use super::{Membership, MembershipView};
 use crate::clock::NodeId;
-use crate::engine::Now;
-use crate::engine::consensus::Voters;
-use crate::engine::message::Message;
+use crate::engine::message::{HOST_METRICS_BYTES_MAX, HostMetrics, Message};
+use crate::engine::paxos::Voters;
+use crate::engine::{Liveness, Now};
 
-/// The maximum size of the metrics of one host. Those of 4,096 hosts fit into a message.
-pub const HOST_METRICS_BYTES_MAX: usize = 200;
 /// A node asks at most this often, in ms.
 const ASK_PAUSE_MS: u64 = 2_000;
-
-/// The metrics of one host.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HostMetrics {
-    pub node: NodeId,
-    /// The time since the host measured them, without their time in the network.
-    pub age_ms: u64,
-    /// The engine does not read them.
-    pub values: Arc<[u8]>,
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Hosts {

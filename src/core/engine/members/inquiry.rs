@@ -16,8 +16,8 @@ use crate::clock::{Clock, NodeId};
 use crate::document::CellKey;
 use crate::document::batch::OwnSlots;
 use crate::document::codec::DecodeError;
+use crate::engine::message::chunk::{CellName, read_cells};
 use crate::engine::message::{AskedClock, Compared, Goal, Message};
-use crate::engine::sync::chunk::{CellName, read_cells};
 use crate::engine::{Config, Event, Output};
 
 /// Why this node refuses a peer, and what helps.

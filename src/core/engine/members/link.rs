@@ -1,15 +1,14 @@
 //! Links to peers: the hello, heartbeats, reports of durable ops, and the reachable members.
 
-use super::detector::Liveness;
-use super::freshness::Timestamps;
 use super::membership::Context;
 use super::peer::{Link, Peer};
-use super::probes::{Beat, Probing, Pulse};
+use super::probes::Probing;
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
+use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::{Event, LinkId, Output};
-use crate::engine::message::{Founding, Hello, Message, Refusal};
+use crate::engine::message::{Beat, Founding, Hello, Message, Pulse, Refusal, Timestamps};
 
 impl<'a> MembershipView<'a> {
     /// The current members that this node cannot reach. If it needs no link to a member, the view of the voters counts.

@@ -6,20 +6,19 @@ use std::ops::Deref;
 use serde_json::{Map, Value as Json, json};
 
 use super::departed::Departures;
-use super::detector::Liveness;
 use super::eviction::departure;
-use super::expiry::Expiry;
 use super::gate::{self, Gate};
 use super::{Membership, MembershipView};
 use crate::clock::{Dot, HybridTime, NodeId, ReplicaId};
 use crate::document::view::DocumentView;
 use crate::document::{Address, AddressError, Document, Edit, builtin};
-use crate::engine::Config;
-use crate::engine::audit::FIELD;
-use crate::engine::consensus::StoreId;
-use crate::engine::disk::rows::Loaded;
+use crate::engine::disk::load::Loaded;
+use crate::engine::paxos::StoreId;
+use crate::engine::{Config, Expiry, Liveness};
 use crate::history::audit::Anchor;
 
+/// The field that holds the anchor in a member's document.
+pub const AUDIT: &str = "audit";
 /// The collection with one document for each member.
 pub const COLLECTION: &str = "members";
 /// The field with [`Member::absent_ms`].
@@ -275,7 +274,7 @@ impl<'a> MembershipView<'a> {
         let opened = self.members().gate.opened;
         fields.extend((opened > 0).then(|| (gate::OPENED.into(), json!(opened))));
         if let Some(anchor) = anchor {
-            fields.insert(FIELD.into(), json!(anchor.to_hex()));
+            fields.insert(AUDIT.into(), json!(anchor.to_hex()));
         }
         fields
     }

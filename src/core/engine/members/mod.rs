@@ -7,7 +7,7 @@
 //! | [`gate`] | whether the cluster may use the features of this version |
 //! | [`inquiry`] | whether the gate of a peer of version 0.3 is open |
 //! | [`peer`], [`link`] | the state of one peer; hello, heartbeats and reports on its link |
-//! | `topology` | the members that this node keeps links to |
+//! | [`tree`], `topology` | which node forwards to which; the members that this node keeps links to |
 //! | `has_data` | whether this node has the data of its cluster |
 //! | [`overview`] | the members that this node has no link to; the stable clock and the clean-up clock |
 //! | `reach` | the members without a link, while this node hears no voter |
@@ -51,6 +51,7 @@ pub mod standing;
 #[cfg(test)]
 mod tests;
 mod topology;
+pub(crate) mod tree;
 
 pub(in crate::engine) use membership::Membership;
 pub use membership::MembershipView;

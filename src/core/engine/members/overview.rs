@@ -14,30 +14,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::detector::Liveness;
 use super::membership::Context;
 use super::peer::Peer;
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
-use crate::engine::Mutant;
-use crate::engine::consensus::Voters;
-use crate::engine::message::Message;
-
-/// The members as one voter sees them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Overview {
-    /// The stable clock at the last clean-up.
-    pub stable: Clock,
-    /// The clean-up clock. It covers `stable`.
-    pub cleanup: Clock,
-    /// The nodes that the voter reaches, including itself. A list of those that are down would be shorter. But a voter
-    /// that is new or behind does not know all members, and those that it left out would count as alive.
-    pub reached: Arc<BTreeSet<NodeId>>,
-    /// The members that the clean-up clock skips.
-    pub away: BTreeSet<NodeId>,
-    /// The reached nodes that refuse writes. Protocol 1 does not have them.
-    pub unwritable: BTreeSet<NodeId>,
-}
+use crate::engine::message::{Message, Overview};
+use crate::engine::paxos::Voters;
+use crate::engine::{Liveness, Mutant};
 
 #[derive(Debug, Default)]
 pub(super) struct Overviews {

@@ -3,20 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::detector::{Detector, Liveness};
+use super::detector::Detector;
 use super::inquiry::Inquiry;
 use super::member::Members;
-use super::overview::Overview;
 use super::probes::{PROBE_MS, Probing};
-use super::standing::Standing;
 use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
-use crate::engine::Now;
-use crate::engine::consensus::{DurabilityEvidence, StoreId};
 use crate::engine::io::LinkId;
 use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
-use crate::engine::message::{Founding, Message, PROTOCOL};
+use crate::engine::message::{Founding, Message, Overview, PROTOCOL, Standing};
 use crate::engine::outbox::Outbox;
+use crate::engine::paxos::{DurabilityEvidence, StoreId};
 use crate::engine::wire::messages::Wire;
+use crate::engine::{Liveness, Now};
 
 /// The members that this node has met since it started, and other nodes that had a link lately.
 #[derive(Debug, Default)]

@@ -20,15 +20,13 @@ use std::collections::{BTreeSet, VecDeque};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Membership;
-use super::detector::Liveness;
 use super::membership::Context;
 use super::peer::{Link, Peer};
-use super::standing::Standing;
 use crate::clock::{Clock, NodeId};
-use crate::engine::consensus::Voters;
 use crate::engine::limits::HEARTBEAT_MS;
-use crate::engine::message::Message;
-use crate::engine::{Mutant, Now, Output};
+use crate::engine::message::{Beat, Message, Pulse, Standing};
+use crate::engine::paxos::Voters;
+use crate::engine::{Liveness, Mutant, Now, Output};
 
 /// The interval between two regular probes of a node, in ms.
 pub const PROBE_MS: u64 = 1_000;
@@ -52,27 +50,6 @@ pub(super) const CLOSE_MS: u64 = 7_000;
 pub const SILENT: &str = "the peer does not answer";
 /// The number of answers from which a node concludes how far it is [synced](super::freshness).
 const ANSWERS_KEPT: usize = 3;
-
-/// The kind of a heartbeat.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Beat {
-    /// The sender sends one in each round. The receiver answers, unless it does the same.
-    Steady,
-    /// The receiver must answer.
-    Probe,
-    /// The answer to one of the others.
-    Answer,
-}
-
-/// The kind of a heartbeat, and the facts about the disk of its sender.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pulse {
-    pub beat: Beat,
-    /// True if the sender refuses writes, for example because its disk is full.
-    pub cannot_write: bool,
-    /// The number of commits with votes on the sender's disk. See [`rollback`](crate::engine::consensus).
-    pub votes: u64,
-}
 
 /// The probes of one link.
 #[derive(Debug, Default)]

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::detector::Liveness;
 use crate::clock::{Clock, HybridTime};
-use crate::engine::Limits;
 use crate::engine::message::Message;
 use crate::engine::test_cluster::TestCluster;
+use crate::engine::{Limits, Liveness};
 
 /// Ten members in groups of about four, with three voters. Returns two other members that have no link.
 fn large() -> (TestCluster, usize, usize) {

@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 
 use super::Membership;
-use super::detector::Liveness;
 use super::membership::Context;
 use crate::clock::NodeId;
+use crate::engine::Liveness;
 use crate::engine::message::Message;
 
 /// After this time without a voter, the reports decide who is a gateway, in ms.

@@ -5,53 +5,8 @@
 use super::membership::Context;
 use super::{Membership, MembershipView};
 use crate::clock::NodeId;
-use crate::document::codec::DecodeError;
 use crate::engine::Event;
-
-/// Whether other members can open a connection to a node. The variants are ordered from best to worst.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reachability {
-    /// All its peers can dial it.
-    Reachable,
-    /// Its peers have not tried yet.
-    #[default]
-    Unknown,
-    /// At least one peer cannot dial it, because of a NAT or a firewall.
-    BehindNat,
-}
-
-/// Tells how well a node suits as a voter, or as a relay.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
-    /// Whether other members can dial the node.
-    pub reachability: Reachability,
-    /// True if the operator keeps the node from voting.
-    pub abstains: bool,
-}
-
-impl Standing {
-    /// The standing of a new replica, until [`Replica::set_standing`](crate::engine::Replica::set_standing) is called.
-    pub const ORDINARY: Self = Self { reachability: Reachability::Reachable, abstains: false };
-
-    /// True if at least one peer cannot dial the node.
-    pub fn is_behind_nat(self) -> bool {
-        self.reachability == Reachability::BehindNat
-    }
-
-    pub(in crate::engine) fn to_byte(self) -> u8 {
-        ((self.reachability as u8) << 1) | u8::from(self.abstains)
-    }
-
-    pub(in crate::engine) fn from_byte(byte: u8) -> Result<Self, DecodeError> {
-        let reachability = match byte >> 1 {
-            0 => Reachability::Reachable,
-            1 => Reachability::Unknown,
-            2 => Reachability::BehindNat,
-            _ => return Err(DecodeError::Bounds("the standing of a node")),
-        };
-        Ok(Self { reachability, abstains: byte & 1 == 1 })
-    }
-}
+use crate::engine::message::{Reachability, Standing};
 
 impl<'a> MembershipView<'a> {
     /// The standing of this node, or the last one that a peer has sent. It is the default for all other nodes.

@@ -4,15 +4,13 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::detector::Liveness;
 use super::eviction::NotLost;
-use super::expiry::Expiry;
-use super::standing::Standing;
 use crate::clock::HybridTime;
 use crate::document::Write;
-use crate::engine::consensus::lock::RequestId;
+use crate::engine::message::Standing;
+use crate::engine::paxos::lock::RequestId;
 use crate::engine::test_cluster::TestCluster;
-use crate::engine::{Input, Limits};
+use crate::engine::{Expiry, Input, Limits, Liveness};
 
 const NODES: usize = 12;
 const AWAY_MS: u64 = 30_000;

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use super::membership::Context;
 use super::peer::Peer;
+use super::tree::Tree;
 use super::{Membership, MembershipView};
 use crate::clock::NodeId;
-use crate::engine::gossip::tree::Tree;
-use crate::engine::members::detector::Liveness;
-use crate::engine::{Event, Output};
+use crate::engine::{Event, Liveness, Output};
 
 /// A link that the tree does not need is closed after this time. By then, both nodes know that the other is a member.
 const SPARE_LINK_MS: u64 = 10_000;

@@ -4,7 +4,7 @@ use super::*;
 
 /// The messages of one lane arrive in order. Control overtakes data that waits for the link, but data never overtakes
 /// control. So hellos and announcements arrive before the messages that need them. Messages with
-/// [related clocks](crate::engine::wire::references) must share a lane.
+/// [related clocks](super::references) must share a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Votes, heartbeats, reports, requests and acknowledgements.

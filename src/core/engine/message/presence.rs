@@ -1,9 +1,115 @@
-//! The bytes of a pulse, and of the metrics of a host.
+//! What a node says about itself and about the members that it reaches.
 
-use super::{Beat, HostMetrics, Pulse, read_size};
-use crate::clock::NodeId;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::read_size;
+use crate::clock::{Clock, NodeId};
 use crate::document::codec::{DecodeError, Reader, Writer};
-use crate::engine::members::host_metrics::HOST_METRICS_BYTES_MAX;
+
+/// The maximum size of the metrics of one host. Those of 4,096 hosts fit into a message.
+pub const HOST_METRICS_BYTES_MAX: usize = 200;
+
+/// The times in a heartbeat, in ms of the monotonic clocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Timestamps {
+    /// The sender's time.
+    pub sent_ms: u64,
+    /// The latest `sent_ms` that the sender has got on this link, or 0.
+    pub echo_ms: u64,
+}
+
+/// The kind of a heartbeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Beat {
+    /// The sender sends one in each round. The receiver answers, unless it does the same.
+    Steady,
+    /// The receiver must answer.
+    Probe,
+    /// The answer to one of the others.
+    Answer,
+}
+
+/// The kind of a heartbeat, and the facts about the disk of its sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pulse {
+    pub beat: Beat,
+    /// True if the sender refuses writes, for example because its disk is full.
+    pub cannot_write: bool,
+    /// The number of commits with votes on the sender's disk. See [`rollback`](crate::engine::consensus).
+    pub votes: u64,
+}
+
+/// Whether other members can open a connection to a node. The variants are ordered from best to worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reachability {
+    /// All its peers can dial it.
+    Reachable,
+    /// Its peers have not tried yet.
+    #[default]
+    Unknown,
+    /// At least one peer cannot dial it, because of a NAT or a firewall.
+    BehindNat,
+}
+
+/// Tells how well a node suits as a voter, or as a relay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Standing {
+    /// Whether other members can dial the node.
+    pub reachability: Reachability,
+    /// True if the operator keeps the node from voting.
+    pub abstains: bool,
+}
+
+impl Standing {
+    /// The standing of a new replica, until [`Replica::set_standing`](crate::engine::Replica::set_standing) is called.
+    pub const ORDINARY: Self = Self { reachability: Reachability::Reachable, abstains: false };
+
+    /// True if at least one peer cannot dial the node.
+    pub fn is_behind_nat(self) -> bool {
+        self.reachability == Reachability::BehindNat
+    }
+
+    pub(super) fn to_byte(self) -> u8 {
+        ((self.reachability as u8) << 1) | u8::from(self.abstains)
+    }
+
+    pub(super) fn from_byte(byte: u8) -> Result<Self, DecodeError> {
+        let reachability = match byte >> 1 {
+            0 => Reachability::Reachable,
+            1 => Reachability::Unknown,
+            2 => Reachability::BehindNat,
+            _ => return Err(DecodeError::Bounds("the standing of a node")),
+        };
+        Ok(Self { reachability, abstains: byte & 1 == 1 })
+    }
+}
+
+/// The members as one voter sees them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Overview {
+    /// The stable clock at the last clean-up.
+    pub stable: Clock,
+    /// The clean-up clock. It covers `stable`.
+    pub cleanup: Clock,
+    /// The nodes that the voter reaches, including itself. A list of those that are down would be shorter. But a voter
+    /// that is new or behind does not know all members, and those that it left out would count as alive.
+    pub reached: Arc<BTreeSet<NodeId>>,
+    /// The members that the clean-up clock skips.
+    pub away: BTreeSet<NodeId>,
+    /// The reached nodes that refuse writes. Protocol 1 does not have them.
+    pub unwritable: BTreeSet<NodeId>,
+}
+
+/// The metrics of one host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostMetrics {
+    pub node: NodeId,
+    /// The time since the host measured them, without their time in the network.
+    pub age_ms: u64,
+    /// The engine does not read them.
+    pub values: Arc<[u8]>,
+}
 
 impl Pulse {
     pub(super) fn write(self, w: &mut Writer) {

@@ -1,11 +1,13 @@
 //! The rows of clocks in messages.
 
+use std::collections::BTreeMap;
+
+use super::chunk::read_cells;
+use super::references::{References, Role};
 use super::{Message, read_all, read_seq};
-use crate::clock::{Clock, Slot};
+use crate::clock::{Clock, HybridTime, NodeId, Slot};
 use crate::document::batch::{Naming, OpReader, OwnSlots, PeerSlots};
 use crate::document::codec::{DecodeError, Reader, Writer};
-use crate::engine::sync::chunk::read_cells;
-use crate::engine::wire::references::{References, Role};
 
 /// A replica in a clock, with the hash at the end of its chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +24,57 @@ pub struct AskedClock {
     pub clock: Clock,
     /// For the newest rows, eight bytes of the hash at the end of the chain. They are enough to notice a fork.
     pub heads: Vec<(Slot, [u8; 8])>,
+}
+
+/// A member had this clock at this time. Its later ops have later stamps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClockReport {
+    /// True if the receiver must answer with its own clock report.
+    pub asks: bool,
+    pub at: HybridTime,
+    /// The sender has heard from all members up to this time, except those in `down`. Through it, a node also hears
+    /// from members to which it has no link.
+    pub final_until: HybridTime,
+    pub clock: Clock,
+    /// The members that a voter cannot reach, each with the time up to which the voter has heard from it.
+    pub down: BTreeMap<NodeId, HybridTime>,
+}
+
+/// One step of the search for a base. The default chooses the empty base.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Round {
+    /// Counts from 0.
+    pub number: u8,
+    /// The digest of the sender's candidate.
+    pub digest: u128,
+    /// Rows of the candidate: the [key](crate::clock::ReplicaId::key) of a replica, and its seq.
+    pub rows: Vec<([u8; 5], u64)>,
+    /// In the first round, the digests of the floor and of the freed clock. These clocks can be much older than the
+    /// base, but they are often equal on both sides.
+    pub resting: Vec<u128>,
+}
+
+impl Round {
+    pub(super) fn write(&self, w: &mut Writer) {
+        w.u8(self.number);
+        w.raw(&self.digest.to_le_bytes());
+        w.varint(self.rows.len() as u64);
+        for (key, seq) in &self.rows {
+            w.raw(key);
+            w.varint(*seq);
+        }
+        w.varint(self.resting.len() as u64);
+        self.resting.iter().for_each(|digest| w.raw(&digest.to_le_bytes()));
+    }
+
+    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self {
+            number: r.u8()?,
+            digest: u128::from_le_bytes(r.array()?),
+            rows: read_all(r, 6, |r| Ok((r.array()?, r.varint()?)))?,
+            resting: read_all(r, 16, |r| r.array().map(u128::from_le_bytes))?,
+        })
+    }
 }
 
 impl AskedClock {
@@ -64,7 +117,7 @@ impl Message<'_> {
     }
 }
 
-pub(in crate::engine) fn write_pairs(w: &mut Writer, pairs: &[(Slot, u64)]) {
+pub(super) fn write_pairs(w: &mut Writer, pairs: &[(Slot, u64)]) {
     w.varint(pairs.len() as u64);
     for (slot, seq) in pairs {
         OwnSlots.write(*slot, w);
@@ -72,6 +125,6 @@ pub(in crate::engine) fn write_pairs(w: &mut Writer, pairs: &[(Slot, u64)]) {
     }
 }
 
-pub(in crate::engine) fn read_pairs(r: &mut Reader<'_>, names: &PeerSlots) -> Result<Vec<(Slot, u64)>, DecodeError> {
+pub(super) fn read_pairs(r: &mut Reader<'_>, names: &PeerSlots) -> Result<Vec<(Slot, u64)>, DecodeError> {
     read_all(r, 2, |r| Ok((names.read(r)?, read_seq(r)?)))
 }

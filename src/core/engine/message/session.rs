@@ -1,9 +1,13 @@
 //! The choices in the messages of a catch-up.
 
+use super::chunk::CellName;
 use crate::document::batch::{read_cell_name, write_cell_name};
 use crate::document::codec::{DecodeError, Reader, Writer};
 use crate::engine::fingerprint::Shards;
-use crate::engine::sync::chunk::CellName;
+
+/// The maximum number of symbols in one comparison. Together they take 3.6 MB, and can reveal a difference of 190,000
+/// items.
+pub const SYMBOLS_MAX: usize = 1 << 18;
 
 /// What a receiver asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use super::cuts::{FOUND_MAX, Found};
 use super::observation::NAMES_MAX;
 use super::{Context, Cuts};
 use crate::crdt::FieldKind;
-use crate::engine::conflicts::collection_of;
+use crate::document::address::collection_of;
 use crate::engine::work::{Budget, count_visits};
 
 /// To look up and remember the conflicts of a document takes as long as to visit this many documents.

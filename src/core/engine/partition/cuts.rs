@@ -12,8 +12,8 @@ use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::conflict::Conflict;
 use crate::engine::Now;
 use crate::engine::conflicts::{Documents, Finding};
-use crate::engine::index::Walk;
 use crate::engine::members::MembershipView;
+use crate::engine::state::Walk;
 use crate::engine::work::{Budget, count_visits};
 
 /// The maximum number of changed documents to remember for the report. Their names are shared with the state. Each

@@ -13,10 +13,9 @@ use super::{Context, Cuts};
 use crate::clock::{Dot, NodeId};
 use crate::document::address::collection_of;
 use crate::document::collections::Property;
-use crate::engine::Mutant;
 use crate::engine::limits::HEARTBEAT_MS;
-use crate::engine::members::detector::Liveness;
 use crate::engine::work::Budget;
+use crate::engine::{Liveness, Mutant};
 
 /// The maximum number of locks to remember when a partition begins. It is enough for a large fleet. Each lock takes 100
 /// bytes.

@@ -13,9 +13,8 @@ use crate::clock::NodeId;
 use crate::document::{Address, Document, Write};
 use crate::engine::conflicts::Documents;
 use crate::engine::limits::HEARTBEAT_MS;
-use crate::engine::members::detector::Liveness;
 use crate::engine::work::Budget;
-use crate::engine::{Mutant, Now};
+use crate::engine::{Liveness, Mutant, Now};
 
 /// The maximum number of reports to keep for each node. A report is rarely larger than 4 KB. In a full mesh of 32
 /// members, the reports take 8 MB.

@@ -4,18 +4,19 @@ use super::lend;
 use crate::clock::NodeId;
 use crate::document::Address;
 use crate::engine::conflicts::escalation;
-use crate::engine::consensus::lock::LockChange;
+use crate::engine::conflicts::vote::nominee;
 use crate::engine::consensus::publish::unpublished;
-use crate::engine::consensus::request::GUARD;
-use crate::engine::consensus::vote::nominee;
-use crate::engine::consensus::{
-    Action, BallotMessage, Consensus, Fields, FieldsChange, QuorumReply, QuorumRequest, QuorumRequestId, Voter, Voters,
-};
-use crate::engine::members::fence::Fences;
-use crate::engine::members::{fence, member};
+use crate::engine::consensus::{self, Action, Consensus};
+use crate::engine::members::fence::{self, Fences};
+use crate::engine::members::member;
 use crate::engine::message::Message;
+use crate::engine::paxos::lock::LockChange;
+use crate::engine::paxos::request::GUARD;
+use crate::engine::paxos::{
+    BallotMessage, Fields, FieldsChange, QuorumReply, QuorumRequest, QuorumRequestId, Voter, Voters,
+};
 use crate::engine::write::build_on_existence;
-use crate::engine::{Awaited, Event, Mutant, Now, Replica, consensus};
+use crate::engine::{Awaited, Event, Mutant, Now, Replica};
 
 impl Replica {
     /// This node's part in consensus, as a voter and as a proposer.

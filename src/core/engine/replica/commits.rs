@@ -2,10 +2,10 @@
 
 use super::lend;
 use crate::clock::Clock;
-use crate::engine::disk::persist::WriteBatch;
 use crate::engine::disk::persistence::{FlushInfo, Persistence, Waiting};
 use crate::engine::members::MembershipView;
 use crate::engine::members::link::report_durable;
+use crate::engine::rows::persist::WriteBatch;
 use crate::engine::state::State;
 use crate::engine::{Event, Now, Replica};
 

@@ -9,19 +9,17 @@ use crate::document::codec::DecodeError;
 use crate::engine::consensus::Consensus;
 use crate::engine::gossip::live::Parked;
 use crate::engine::members::MembershipView;
-use crate::engine::members::detector::Liveness;
 use crate::engine::members::fence::Fences;
 use crate::engine::members::member::Members;
 use crate::engine::members::peer::Peers;
-use crate::engine::members::standing::Standing;
-use crate::engine::message::{Beat, Message};
+use crate::engine::message::{Beat, Message, Round, Standing};
 use crate::engine::partition::Cuts;
 use crate::engine::sync::Synchronizer;
 use crate::engine::sync::asked::check_own_replica;
 use crate::engine::sync::pull::Finished;
-use crate::engine::wire::base::{Round, Step};
+use crate::engine::wire::base::Step;
 use crate::engine::wire::messages::on_announce;
-use crate::engine::{Event, LinkId, Mutant, Now, Output, Replica};
+use crate::engine::{Event, LinkId, Liveness, Mutant, Now, Output, Replica};
 
 /// The time for which a node without a link is remembered although it is not a member, in ms. The document of a new
 /// member may still be on its way.
@@ -92,7 +90,7 @@ impl Replica {
     }
 
     /// Sets the measurements of this host, which other members can read. At most
-    /// [`HOST_METRICS_BYTES_MAX`](crate::engine::members::host_metrics::HOST_METRICS_BYTES_MAX) bytes.
+    /// [`HOST_METRICS_BYTES_MAX`](crate::engine::message::HOST_METRICS_BYTES_MAX) bytes.
     pub fn set_host_metrics(&mut self, values: &[u8], now: Now) {
         self.membership.set_host_metrics(values, &lend!(members, self, now));
     }

@@ -30,18 +30,14 @@ mod writes;
 use std::sync::Arc;
 
 use super::arrivals::Arrivals;
-use super::audit::{Audit, Loss};
+use super::audit::Audit;
 use super::conflicts::Conflicts;
 use super::consensus::Consensus;
-use super::consensus::vote::Votes;
-use super::context::Identity;
 use super::disk::persistence::Persistence;
 use super::disk::removal::Collector;
 use super::gossip::live::Parked;
-use super::gossip::outgoing::Group;
 use super::gossip::salvaged::Salvaged;
 use super::indexes::Indexes;
-use super::inheritance::Inheritance;
 use super::keys::Keys;
 use super::limits::HEARTBEAT_MS;
 use super::members::fence::Fences;
@@ -59,6 +55,11 @@ use super::vms::VmIndex;
 use super::write::LocalWrites;
 use super::{Config, Incident, Input, Loaded, Mutant, Now, Output};
 use crate::clock::{ClusterId, HybridClock, NodeId, ReplicaId, Slot};
+use crate::engine::conflicts::vote::Votes;
+use crate::engine::disk::salvage::Loss;
+use crate::engine::keys::Identity;
+use crate::engine::outgoing::Group;
+use crate::engine::write::inheritance::Inheritance;
 
 pub(super) use lend::lend;
 

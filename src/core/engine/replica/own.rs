@@ -8,11 +8,11 @@ use crate::clock::{ClusterId, NodeId};
 use crate::document::{Edit, Write};
 use crate::engine::conflicts::escalation;
 use crate::engine::members::expiry::{self, Absence};
-use crate::engine::members::member::Departure;
-use crate::engine::members::{departed, gate, member};
+use crate::engine::members::member::{self, Departure};
+use crate::engine::members::{departed, gate};
 use crate::engine::partition::documents_of_report;
 use crate::engine::write::WriteError;
-use crate::engine::{Awaited, Event, Now, Replica, audit};
+use crate::engine::{Awaited, Event, Now, Replica};
 
 /// A write that a node makes by itself. Each is one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl Replica {
             }
             OwnWrite::Anchor => {
                 let Some(anchor) = self.audit.next_anchor(&mut lend!(audit, self, now)) else { return };
-                let set = Edit::Set { field: audit::FIELD.into(), value: anchor.to_hex().into() };
+                let set = Edit::Set { field: member::AUDIT.into(), value: anchor.to_hex().into() };
                 let published = write(self, edit_self(set)).then_some(anchor);
                 self.audit.on_published(published, now);
             }

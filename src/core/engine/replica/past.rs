@@ -5,11 +5,11 @@ use std::sync::Arc;
 use super::lend;
 use crate::clock::{HybridTime, NodeId};
 use crate::engine::audit::{Audit, ChainImportError};
-use crate::engine::checkpoint::{CheckpointError, Mark, Seen};
-use crate::engine::consensus::Registers;
+use crate::engine::checkpoint::{self, CheckpointError, Mark, Seen};
 use crate::engine::message::Message;
 use crate::engine::past::ClockReports;
-use crate::engine::{Deferred, Mutant, Now, Replica, checkpoint};
+use crate::engine::paxos::Registers;
+use crate::engine::{Deferred, Mutant, Now, Replica};
 use crate::history::archive::{Flaw, Live, Snapshot, Surroundings};
 use crate::history::audit::Imported;
 

@@ -16,12 +16,12 @@ use crate::crdt::{FieldKind, Value};
 use crate::document::decided::plan_decided;
 use crate::document::{Address, Edit, Write};
 use crate::engine::checkpoint::Checkpoint;
-use crate::engine::consensus::request::GUARD;
-use crate::engine::consensus::{Accepted, Fields, Guard, Voters};
 use crate::engine::disk::replay::LoadedLog;
 use crate::engine::keys::{Ed25519, Keys};
 use crate::engine::members::eviction::departure;
 use crate::engine::members::member;
+use crate::engine::paxos::request::GUARD;
+use crate::engine::paxos::{Accepted, Fields, Guard, Voters};
 use crate::engine::write::WriteError;
 use crate::engine::{Awaited, Config, Loaded, Now, Replica};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::State;
 use crate::clock::{Clock, Dot, Slot};
 use crate::document::EntryRef;
-use crate::engine::disk::journal::Change;
+use crate::engine::rows::journal::Change;
 
 impl State {
     /// Raises the floor to cover `stable` and drops the removal records that the new floor covers.

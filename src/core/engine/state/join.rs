@@ -4,25 +4,10 @@ use std::cmp::Ordering;
 
 use super::State;
 use crate::clock::{Clock, Dot};
-use crate::document::{CellRef, EntryRef};
+use crate::document::CellRef;
 use crate::engine::Mutant;
-use crate::engine::disk::journal::Change;
-
-/// A cell from a peer. It is buffered until the catch-up ends.
-#[derive(Clone, Debug)]
-pub struct StagedCell<'a> {
-    pub key: &'a [u8],
-    /// The entries, sorted by dot.
-    pub entries: Vec<StagedEntry<'a>>,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub struct StagedEntry<'a> {
-    pub entry: EntryRef<'a>,
-    /// Only the dot was sent, because the receiver's clock covered it. The receiver has the entry, or has already
-    /// removed it.
-    pub is_known: bool,
-}
+use crate::engine::message::chunk::{StagedCell, StagedEntry};
+use crate::engine::rows::journal::Change;
 
 impl State {
     /// Joins a peer's cells of one document. Call this for all documents of a session in one step, and then merge the

@@ -7,8 +7,12 @@
 //!
 //! Nothing here decides if an op may be applied. See [`live`](super::gossip::live) and [`pull`](super::sync::pull).
 
+pub(super) mod change_log;
+mod clock;
+pub(super) mod compare;
 mod conflicts;
 mod floor;
+mod index;
 mod join;
 mod leftovers;
 mod numbers;
@@ -21,17 +25,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use change_log::ChangeLog;
 use conflicts::ConflictState;
+use index::DotIndex;
 use join::paired;
 use leftovers::Leftovers;
+use rows::DirtyRows;
 use table::{Names, Table};
 
-use super::checkpoint::ChangeLog;
-use super::disk::journal::{Change, Journal};
-use super::disk::rows::{DirtyRows, PortableBatch};
 use super::fingerprint::{self, Fingerprint, Shards};
 use super::hooks::{Hooks, Mutant};
-use super::index::{DotIndex, Walk};
 use super::message::Digests;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::{Batch, OpRef};
@@ -41,10 +44,12 @@ use crate::document::packed::{CellPosition, Touched};
 use crate::document::page::packed_len;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellRef, Document, EntryRef};
+use crate::engine::rows::journal::{Change, Journal, PortableBatch};
 
 pub(super) use conflicts::NewSibling;
-pub use join::{StagedCell, StagedEntry};
+pub(super) use index::Walk;
 pub use leftovers::Deleted;
+pub(super) use rows::ReplicaMark;
 pub(super) use snapshot::{Listing, Named};
 
 /// The memory of a document without its cells and its name. Its reference counts take 32 bytes, the maps of names about
@@ -84,7 +89,7 @@ pub struct State {
     pub replica_table: ReplicaTable,
     replica_hashes: Vec<u64>,
     pub clock: Clock,
-    noted: rows::NotedRows,
+    noted: clock::NotedRows,
     /// For each slot, the seq and the hash at the end of its chain of batches.
     pub(super) heads: Vec<(u64, [u8; 32])>,
     /// Removal records that this clock covers may have been deleted (rule R3).

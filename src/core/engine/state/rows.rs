@@ -1,78 +1,137 @@
-//! The digest of the clock, and the order in which its rows changed. Both follow the changes, and never visit all rows.
+//! The state as [rows](crate::engine::rows::keys) of a store: which rows to write after a change.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::State;
-use crate::clock::{Clock, HybridTime, Slot};
-use crate::engine::fingerprint;
+use crate::clock::{Clock, Slot};
+use crate::document::codec::Writer;
+use crate::engine::rows::keys::{page_key, replica_key};
+use crate::engine::rows::persist::{Flush, Tree};
 
-/// The rows at the last call of [`State::note_clock`].
+/// A flush is due when this many pages have changed. Small ops on many pages could otherwise make a huge flush.
+const FLUSH_PAGES: usize = 16_384;
+
+/// Pages and rows that changed since they were last written out.
 #[derive(Debug, Default)]
-pub(super) struct NotedRows {
+pub(in crate::engine) struct DirtyRows {
+    pages: Vec<(u32, u32)>,
+    gone: Vec<Vec<u8>>,
+    pub written: ReplicaMark,
+    /// The number of changed pages when duplicates were last removed from `pages`.
+    distinct_pages: usize,
+}
+
+/// The rows of the replicas at one moment. The default has none. The head of a chain changes only with its seq.
+#[derive(Clone, Debug, Default)]
+pub(in crate::engine) struct ReplicaMark {
+    slots: usize,
     clock: Clock,
-    digest: u128,
-    /// For each slot, its *recency*: the size of the replica table at the last change of the row, or 0 for an empty
-    /// row. A row that has only appeared counts as being as old as its slot.
-    recency: Vec<u32>,
-    by_recency: BTreeSet<(u32, Slot)>,
+    floor: Clock,
+}
+
+impl DirtyRows {
+    /// True if there are enough changes for a flush.
+    pub fn is_full(&self) -> bool {
+        self.distinct_pages + self.gone.len() >= FLUSH_PAGES
+    }
+
+    pub fn page(&mut self, document: u32, page: u32) {
+        if self.pages.last() == Some(&(document, page)) {
+            return;
+        }
+        self.pages.push((document, page));
+        // Between two flushes, the same pages are added many times. Remove duplicates, so that the list grows to at
+        // most twice the number of distinct pages.
+        if self.pages.len() > (2 * self.distinct_pages).max(4096) {
+            self.remove_duplicates();
+            self.distinct_pages = self.pages.len();
+        }
+    }
+
+    fn remove_duplicates(&mut self) {
+        // One number sorts without branches, which is faster than a pair.
+        self.pages.sort_unstable_by_key(|(document, page)| u64::from(*document) << 32 | u64::from(*page));
+        self.pages.dedup();
+    }
+
+    pub fn gone(&mut self, name: &Arc<str>, page: u32) {
+        self.gone.push(page_key(name, page));
+    }
 }
 
 impl State {
-    /// The digest of the clock. It is computed from replica ids, not from local slots.
-    pub fn clock_digest(&self) -> u128 {
-        self.digest_of(&self.clock)
-    }
-
-    /// The number of replicas with an op in this state.
-    pub fn writer_count(&self) -> usize {
-        let new = self.clock.differences(&self.noted.clock).filter(|(slot, ..)| self.recency(*slot) == 0);
-        self.noted.by_recency.len() + new.count()
-    }
-
-    /// The digest of any clock with the slots of this state. It is 0 for the empty clock.
-    pub(in crate::engine) fn digest_of(&self, clock: &Clock) -> u128 {
-        if clock.is_empty() {
-            return 0;
+    /// Takes all rows that changed since the last call. Together they are a consistent image of the current state.
+    pub(in crate::engine) fn take_rows(&mut self, flush: &mut Flush) {
+        let rows = &mut flush.rows;
+        self.dirty.distinct_pages = 0;
+        for key in std::mem::take(&mut self.dirty.gone) {
+            rows.remove(Tree::Cells, key);
         }
-        clock.differences(&self.noted.clock).fold(self.noted.digest, |digest, row| self.changed_digest(digest, row))
-    }
-
-    /// The slots of the clock. Those that changed last come first.
-    pub(in crate::engine) fn newest_rows(&self) -> impl Iterator<Item = Slot> {
-        self.noted.by_recency.iter().rev().map(|(_, slot)| *slot)
-    }
-
-    pub(in crate::engine) fn note_clock(&mut self) {
-        let changed: SmallVec<[_; 4]> = self.clock.differences(&self.noted.clock).collect();
-        for row @ (slot, new, old) in changed {
-            self.noted.digest = self.changed_digest(self.noted.digest, row);
-            self.noted.clock.set(slot, new);
-            self.raise_recency(slot, if old == 0 { slot.0 + 1 } else { self.replica_table.len() as u32 });
+        self.dirty.remove_duplicates();
+        flush.pages.reserve_exact(self.dirty.pages.len());
+        for dirty in std::mem::take(&mut self.dirty.pages).chunk_by(|a, b| a.0 == b.0) {
+            // Visit the pages once. A search for each id would take quadratic time in a large set.
+            let (at, stored) = (dirty[0].0, self.stored(dirty[0].0));
+            for page in stored.document.pages().iter().filter(|page| dirty.binary_search(&(at, page.id)).is_ok()) {
+                flush.pages.push((stored.name.clone(), page.clone()));
+            }
         }
-    }
-
-    pub(in crate::engine) fn recency(&self, slot: Slot) -> u32 {
-        self.noted.recency.get(slot.index()).copied().unwrap_or(0)
-    }
-
-    pub(in crate::engine) fn raise_recency(&mut self, slot: Slot, new: u32) {
-        let old = self.recency(slot);
-        if new > old {
-            let NotedRows { recency, by_recency, .. } = &mut self.noted;
-            recency.resize(recency.len().max(slot.index() + 1), 0);
-            recency[slot.index()] = new;
-            by_recency.remove(&(old, slot));
-            by_recency.insert((new, slot));
+        self.note_clock();
+        for (key, row) in self.meta_rows_since(&self.dirty.written) {
+            flush.rows.put(Tree::Meta, key, row);
         }
+        self.dirty.written = self.replica_mark();
     }
 
-    fn changed_digest(&self, digest: u128, (slot, new, old): (Slot, u64, u64)) -> u128 {
-        let hash = |seq: u64| match self.replica_hashes.get(slot.index()).filter(|_| seq > 0) {
-            Some(replica) => fingerprint::entry_hash(*replica, seq, 0, HybridTime::default(), b"clock"),
-            None => 0,
-        };
-        digest.wrapping_sub(hash(old)).wrapping_add(hash(new))
+    pub(in crate::engine) fn replica_mark(&self) -> ReplicaMark {
+        ReplicaMark { slots: self.replica_table.len(), clock: self.clock.clone(), floor: self.floor.clone() }
+    }
+
+    /// All rows of `meta` that describe the state, as keys and values.
+    pub(in crate::engine) fn meta_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        self.meta_rows_since(&ReplicaMark::default())
+    }
+
+    /// Like [`State::meta_rows`], without the replicas that have not changed since `mark`.
+    pub(in crate::engine) fn meta_rows_since(&self, mark: &ReplicaMark) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let changed = self.clock.differences(&mark.clock).chain(self.floor.differences(&mark.floor));
+        let changed = BTreeSet::from_iter(changed.map(|(slot, ..)| slot).filter(|slot| slot.index() < mark.slots));
+        let new = (mark.slots as u32..self.replica_table.len() as u32).map(Slot);
+        let replicas = changed.into_iter().chain(new).map(|slot| (replica_key(slot), self.replica_row(slot)));
+        let others =
+            [(b"latest".to_vec(), self.latest.0.to_le_bytes().to_vec()), (b"digest".to_vec(), self.digest_row())];
+        replicas.chain(others).collect()
+    }
+
+    fn replica_row(&self, slot: Slot) -> Vec<u8> {
+        let (mut writer, (head_seq, head)) = (Writer::new(), self.head(slot));
+        writer.raw(&self.replica_table.id(slot).to_bytes());
+        writer.u64(self.clock.get(slot));
+        writer.u64(head_seq);
+        writer.raw(&head);
+        writer.u64(self.floor.get(slot));
+        writer.raw(&self.recency(slot).to_le_bytes());
+        writer.bytes
+    }
+
+    /// A hash of the clock and of all entries.
+    pub(in crate::engine) fn checksum(&self) -> u64 {
+        xxh3_64(&self.digest_row())
+    }
+
+    pub(in crate::engine) fn digest_row(&self) -> Vec<u8> {
+        self.digest_row_of(self.digest(), self.records, self.counts().entries as u64)
+    }
+
+    pub(in crate::engine) fn digest_row_of(&self, values: u128, records: u128, entries: u64) -> Vec<u8> {
+        let mut row = Vec::with_capacity(56);
+        row.extend_from_slice(&self.clock_digest().to_le_bytes());
+        row.extend_from_slice(&values.to_le_bytes());
+        row.extend_from_slice(&records.to_le_bytes());
+        row.extend_from_slice(&entries.to_le_bytes());
+        row
     }
 }

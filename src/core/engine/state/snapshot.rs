@@ -6,10 +6,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::table::Table;
-use super::{State, Stored};
+use super::{State, Stored, Walk};
 use crate::clock::Clock;
 use crate::document::Document;
-use crate::engine::index::Walk;
 use crate::engine::work::{Budget, Deferred, cost_of};
 
 /// A group of documents ends at this [cost](cost_of). Later passes over a snapshot take each group whole.

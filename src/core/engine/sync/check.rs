@@ -14,12 +14,12 @@
 use std::collections::BTreeMap;
 
 use super::asked::{asked_clock, check_asked_clock};
-use super::compare::Repair;
 use super::puller::Puller;
 use crate::clock::{Clock, NodeId};
 use crate::engine::context::Context;
 use crate::engine::fingerprint::{SHARDS, Shards};
 use crate::engine::message::{AskedClock, Digests, Message};
+use crate::engine::state::compare::Repair;
 use crate::engine::{Incident, Mutant, Now};
 
 /// The maximum number of peers to ask when a digest differs.

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::engine::message::SYMBOLS_MAX;
 use crate::engine::work::{Budget, count_visits};
 
 /// The first block has `BLOCK_MIN` symbols. No block has more than `BLOCK_MAX` symbols.
@@ -22,10 +23,6 @@ const BLOCK_MIN: usize = 4;
 const BLOCK_MAX: usize = 4096;
 /// To add this many items to a block takes about as long as to visit a document.
 const ITEMS_PER_COST: usize = 8;
-
-/// The maximum number of symbols in one comparison. Together they take 3.6 MB, and can reveal a difference of 190,000
-/// items.
-pub const SYMBOLS_MAX: usize = 1 << 18;
 
 /// Returns the length of the next block. `have` is the number of symbols in all earlier blocks.
 pub fn next_block(have: usize) -> usize {

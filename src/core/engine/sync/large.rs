@@ -11,7 +11,6 @@ use std::collections::VecDeque;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::chunk::write_cell;
 use super::puller::Puller;
 use super::reuse::KEPT_MS;
 use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
@@ -20,8 +19,8 @@ use crate::document::codec::{DecodeError, Reader, Writer};
 use crate::document::{CellRef, EntryRef};
 use crate::engine::Now;
 use crate::engine::context::Context;
+use crate::engine::message::chunk::{StagedEntry, write_cell};
 use crate::engine::message::{Message, Piece};
-use crate::engine::state::StagedEntry;
 
 /// Up to this size, the ids and the headers of pieces are not worth their bytes.
 const WHOLE_BYTES: usize = 4 << 10;

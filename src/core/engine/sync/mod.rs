@@ -5,17 +5,14 @@
 //! | `synchronizer` | owns the parts below, and routes their messages |
 //! | [`pull`], [`serve`] | the two sides of a catch-up |
 //! | [`missing`], [`puller`], [`pace`] | when a catch-up runs, with which peer, and how fast |
-//! | [`source`], [`chunk`], [`staged`] | its cells: at the sender, on the link, and at the receiver |
+//! | [`source`], [`chunk`](super::message::chunk), [`staged`] | its cells: at the sender, on the link, and at the receiver |
 //! | [`asked`] | the clock in a request, and the search for forks |
 //! | [`reuse`], [`large`] | keep the progress of a catch-up that broke off, also within a large cell |
-//! | [`reconcile`], [`compare`], [`iblt`] | find the differences between two states |
+//! | [`reconcile`], [`compare`](super::state::compare), [`iblt`] | find the differences between two states |
 //! | [`check`] | detect and repair states that differ although their clocks are equal |
 
 pub(crate) mod asked;
 pub(crate) mod check;
-#[allow(missing_docs, reason = "only our own crates use it")]
-pub mod chunk;
-pub(crate) mod compare;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod iblt;
 pub(crate) mod large;

@@ -11,9 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use super::asked::{asked_clock, check_own_replica, check_twin};
-use super::chunk::read_cells;
-use super::compare::Repair;
-use super::compare::Scope;
 use super::pace::Arrived;
 use super::puller::Puller;
 use super::reconcile::Reconciliation;
@@ -23,9 +20,11 @@ use crate::clock::{Clock, Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
 use crate::engine::context::Context;
-use crate::engine::disk::journal::Change;
 use crate::engine::fingerprint::Shards;
+use crate::engine::message::chunk::read_cells;
 use crate::engine::message::{ClockEntry, Goal, Message, Mode};
+use crate::engine::rows::journal::Change;
+use crate::engine::state::compare::{Repair, Scope};
 use crate::engine::{Event, LinkId, Mutant, Now};
 
 /// The purpose of a session.

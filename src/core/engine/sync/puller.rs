@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::compare::Repair;
 use super::large::Unfinished;
 use super::pace::Progress;
 use super::pull::{Aim, Finished, Phase, Pull};
@@ -12,6 +11,7 @@ use crate::engine::context::Context;
 use crate::engine::fingerprint::Shards;
 use crate::engine::members::peer::Peer;
 use crate::engine::message::Message;
+use crate::engine::state::compare::Repair;
 use crate::engine::{Limits, Mutant, Now};
 
 /// The delay before a retry, if a peer refused a session or stopped answering.

@@ -4,7 +4,6 @@
 //! (rule R3), the entries that only this side has are dead. A repair fetches the entries that only the peer has.
 //! [`check`](super::check) decides whether the repair also drops the entries that only this side has.
 
-use super::compare::{Repair, Repaired};
 use super::iblt::{self, Decoder, Difference, Symbol};
 use super::pull::{Aim, Finished, Phase, Pull};
 use super::puller::Puller;
@@ -12,8 +11,9 @@ use crate::clock::NodeId;
 use crate::document::codec::{DecodeError, Reader};
 use crate::engine::Incident;
 use crate::engine::context::Context;
-use crate::engine::disk::journal::Change;
 use crate::engine::message::{Compared, Message, WANTED_MAX};
+use crate::engine::rows::journal::Change;
+use crate::engine::state::compare::{Repair, Repaired};
 use crate::engine::state::{Listing, State};
 use crate::engine::work::{Budget, cost_of};
 

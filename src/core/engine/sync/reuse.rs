@@ -14,8 +14,9 @@ use super::staged::Staged;
 use crate::clock::{Clock, HybridTime};
 use crate::document::EntryRef;
 use crate::engine::context::Context;
+use crate::engine::message::chunk::StagedCell;
 use crate::engine::message::{Compared, Message};
-use crate::engine::state::{StagedCell, State};
+use crate::engine::state::State;
 use crate::engine::work::{Budget, count_visits};
 use crate::engine::{Mutant, Now, fingerprint};
 

@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::asked::{check_asked_clock, clock_beyond};
-use super::chunk::CellName;
-use super::compare::Scope;
 use super::iblt::{self, Encoder};
 use super::pace::ChunkWindow;
 use super::source::{Chunk, Group, Items, Source};
 use crate::clock::{Clock, NodeId};
 use crate::document::codec::Writer;
 use crate::engine::context::Context;
+use crate::engine::message::chunk::CellName;
 use crate::engine::message::{AskedClock, Compared, Goal, Message, Mode};
 use crate::engine::state::Listing;
+use crate::engine::state::compare::Scope;
 use crate::engine::work::Budget;
 use crate::engine::{Limits, Mutant, Now};
 

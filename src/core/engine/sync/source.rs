@@ -5,13 +5,13 @@ use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
-use super::chunk::{CellName, ChunkWriter};
-use super::compare::Scope;
 use super::iblt::Encoder;
 use super::large::LargeCell;
 use crate::clock::{Clock, ReplicaTable};
 use crate::document::CellRef;
+use crate::engine::message::chunk::{CellName, ChunkWriter};
 use crate::engine::message::{Message, Piece};
+use crate::engine::state::compare::Scope;
 use crate::engine::state::{Named, State};
 use crate::engine::work::{Budget, cost_of, count_visits};
 

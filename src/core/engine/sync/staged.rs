@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
-use super::chunk::{CellName, for_each_document, read_cells, write_cell};
 use crate::document::batch::OwnSlots;
 use crate::document::codec::Writer;
-use crate::engine::state::StagedCell;
+use crate::engine::message::chunk::{CellName, StagedCell, for_each_document, read_cells, write_cell};
 
 /// A block ends with the first document that reaches this size. The tests need several blocks.
 const BLOCK_BYTES: usize = if cfg!(test) { 2 << 10 } else { 64 << 10 };
@@ -15,7 +14,7 @@ const BLOCK_BYTES: usize = if cfg!(test) { 2 << 10 } else { 64 << 10 };
 /// They can be as large as the whole state. Each method that consumes them frees one block after the other.
 #[derive(Debug, Default)]
 pub struct Staged {
-    /// Each block is a [`chunk`](super::chunk). No document continues in the next block.
+    /// Each block is a [`chunk`](crate::engine::message::chunk). No document continues in the next block.
     blocks: VecDeque<Vec<u8>>,
     last: CellName,
     len: usize,
@@ -140,7 +139,7 @@ mod tests {
     use super::*;
     use crate::clock::{Dot, HybridTime, Slot};
     use crate::document::EntryRef;
-    use crate::engine::state::StagedEntry;
+    use crate::engine::message::chunk::StagedEntry;
 
     /// The length of the value for each document and field.
     type Model = BTreeMap<(u8, u8), usize>;

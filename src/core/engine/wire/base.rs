@@ -11,11 +11,10 @@
 //! base that needs no answer. A node with a small clock chooses it at once.
 
 use super::messages::Wire;
-use super::references::{References, Role};
 use crate::clock::Clock;
-use crate::document::codec::{DecodeError, Reader, Writer};
 use crate::engine::members::member::Members;
-use crate::engine::message::read_all;
+use crate::engine::message::Round;
+use crate::engine::message::references::{References, Role};
 use crate::engine::state::State;
 use crate::engine::{Config, Mutant};
 
@@ -26,43 +25,6 @@ const ROUNDS_MAX: u8 = 7 * CYCLE_ROUNDS;
 const ROWS_MAX: usize = 1 << 20;
 /// The digest of the empty clock.
 const EMPTY: u128 = 0;
-
-/// One step of the search for a base. The default chooses the empty base.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Round {
-    /// Counts from 0.
-    pub number: u8,
-    /// The digest of the sender's candidate.
-    pub digest: u128,
-    /// Rows of the candidate: the [key](crate::clock::ReplicaId::key) of a replica, and its seq.
-    pub rows: Vec<([u8; 5], u64)>,
-    /// In the first round, the digests of the floor and of the freed clock. These clocks can be much older than the
-    /// base, but they are often equal on both sides.
-    pub resting: Vec<u128>,
-}
-
-impl Round {
-    pub(crate) fn write(&self, w: &mut Writer) {
-        w.u8(self.number);
-        w.raw(&self.digest.to_le_bytes());
-        w.varint(self.rows.len() as u64);
-        for (key, seq) in &self.rows {
-            w.raw(key);
-            w.varint(*seq);
-        }
-        w.varint(self.resting.len() as u64);
-        self.resting.iter().for_each(|digest| w.raw(&digest.to_le_bytes()));
-    }
-
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Self {
-            number: r.u8()?,
-            digest: u128::from_le_bytes(r.array()?),
-            rows: read_all(r, 6, |r| Ok((r.array()?, r.varint()?)))?,
-            resting: read_all(r, 16, |r| r.array().map(u128::from_le_bytes))?,
-        })
-    }
-}
 
 /// The progress of the search on one link.
 #[derive(Debug, Default)]

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::base::Search;
-use super::references::References;
 use crate::clock::{NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
 use crate::engine::members::peer::{Link, Peers};
 use crate::engine::message::Message;
+use crate::engine::message::references::References;
 use crate::engine::outbox::Outbox;
 use crate::engine::state::State;
 use crate::engine::{LinkId, Output};

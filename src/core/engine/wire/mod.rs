@@ -3,13 +3,12 @@
 //! | | |
 //! |---|---|
 //! | [`base`] | the two sides of a new link find a clock that both know |
-//! | [`references`] | each clock travels as a difference from one that the receiver knows |
 //! | [`messages`] | sends and receives messages, and announces the replicas that they name |
 //!
-//! The rest of the engine sees only whole clocks and its own slots.
+//! Each clock then travels as a difference from [one that the receiver knows](super::message::references). The rest of
+//! the engine sees only whole clocks and its own slots.
 
 pub(crate) mod base;
 pub(crate) mod messages;
-pub(crate) mod references;
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::engine::consensus::{Acceptor, Answer, Ballot, Promise, Proposal, Question, Step, Voters};
+use folkmoot_core::engine::paxos::{Acceptor, Answer, Ballot, Promise, Proposal, Question, Step, Voters};
 use stateright::{Checker, Model, Property};
 
 use crate::walk::{runs, walk};

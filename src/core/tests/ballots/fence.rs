@@ -1,8 +1,8 @@
 //! Checks a lock with fencing tokens. Holders may pause for any time, and a resource checks their tokens. No clock is
 //! trusted: other nodes may treat a lease as expired at any moment, and its holder does not notice.
 
-use folkmoot_core::engine::consensus::Lock;
-use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
+use folkmoot_core::engine::paxos::Lock;
+use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Waiter};
 use stateright::{Checker, Model, Property};
 
 #[derive(Clone, Debug)]
@@ -82,7 +82,7 @@ impl Model for Fenced {
                 let attempts = state.holders[usize::from(holder)].attempts;
                 let request = RequestId(u128::from(holder) * 100 + u128::from(attempts));
                 let waiter = Waiter { holder: format!("h{holder}"), request, lease_ms: 1_000 };
-                let out = |held: &folkmoot_core::engine::consensus::lock::Holding| held.expired(lock.token);
+                let out = |held: &folkmoot_core::engine::paxos::lock::Holding| held.expired(lock.token);
                 let expired = lock.held.as_ref().filter(|_| impatient).map(out);
                 let verdict = state.ask(&LockChange::Acquire { waiter, waits: false, expired });
                 let at = &mut state.holders[usize::from(holder)];

@@ -8,7 +8,7 @@ mod sweep;
 mod walk;
 
 use folkmoot_core::clock::{Incarnation, NodeId, ReplicaId};
-use folkmoot_core::engine::consensus::{Applied, Change, StoreId, Voter};
+use folkmoot_core::engine::paxos::{Applied, Change, StoreId, Voter};
 
 /// Adds a name to the list, if it is not there yet. `None` lets the voters accept the list again, unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

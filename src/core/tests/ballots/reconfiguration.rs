@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::engine::consensus::{Acceptor, Answer, Ballot, Proposal, Question, Step, Voters};
+use folkmoot_core::engine::paxos::{Acceptor, Answer, Ballot, Proposal, Question, Step, Voters};
 use stateright::{Model, Property};
 
 use crate::walk::{runs, walk};

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_core::engine::consensus::acceptor::{Accepted, RegisterRecord, Value};
-use folkmoot_core::engine::consensus::{Acceptor, Answer, Applied, Ballot, Change, Proposal, Question, Step, Voters};
+use folkmoot_core::engine::paxos::acceptor::{Accepted, RegisterRecord, Value};
+use folkmoot_core::engine::paxos::{Acceptor, Answer, Applied, Ballot, Change, Proposal, Question, Step, Voters};
 use stateright::{Checker, Model, Property};
 
 use crate::walk::{runs, walk};

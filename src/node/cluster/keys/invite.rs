@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::{ClusterKey, Invitation, MemberKey};
-use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::Liveness;
 use folkmoot_fleet::alerts::Condition;
 
 use super::join::{ADDRESSES_MAX, JoinString, Target};

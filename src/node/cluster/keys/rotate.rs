@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use folkmoot_contract::Rotation;
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::consensus::Voter;
-use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::Liveness;
 use folkmoot_core::engine::members::eviction::NotLost;
+use folkmoot_core::engine::paxos::Voter;
 use folkmoot_fleet::Host;
 
 use super::KeysError;

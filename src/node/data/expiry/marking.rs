@@ -9,9 +9,9 @@ use std::ops::Bound;
 use std::sync::Weak;
 use std::time::Duration;
 
+use folkmoot_core::document::collections::MAILBOXES;
 use folkmoot_core::document::decided::decided_cells;
 use folkmoot_core::document::{Document, Schema};
-use folkmoot_core::engine::conflicts::MAILBOXES;
 use folkmoot_core::engine::schemas::COLLECTION;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::tasks;

@@ -11,9 +11,8 @@ use std::time::Duration;
 
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::Document;
-use folkmoot_core::engine::conflicts::IDEMPOTENCY;
-use folkmoot_core::engine::members::detector::Liveness;
-use folkmoot_core::engine::{Now, Replica};
+use folkmoot_core::document::collections::IDEMPOTENCY;
+use folkmoot_core::engine::{Liveness, Now, Replica};
 
 use super::record::{AT_MS, REQUEST};
 use crate::data::DataNode;

@@ -7,9 +7,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use folkmoot_core::clock::Dot;
+use folkmoot_core::document::collections::IDEMPOTENCY;
 use folkmoot_core::document::{Address, AddressError};
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::conflicts::IDEMPOTENCY;
 use folkmoot_fleet::repeats::{Admission, NumberedWrite, Ticket};
 use parking_lot::Mutex;
 use serde_json::{Map, Value as Json};

@@ -3,7 +3,7 @@
 use folkmoot_contract::{RestoreReport, RestoreRequest};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::view::exists;
-use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::Liveness;
 use folkmoot_core::history::archive::Selection;
 
 use super::PastError;

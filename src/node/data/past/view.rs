@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use folkmoot_core::clock::HybridTime;
-use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::{Liveness, Replica};
 use folkmoot_core::history::archive::{ArchiveError, Selection, View};
 use tokio::sync::oneshot;
 

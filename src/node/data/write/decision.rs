@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use folkmoot_core::document::{Address, Edit};
-pub use folkmoot_core::engine::consensus::{Decision, Take};
+pub use folkmoot_core::engine::paxos::{Decision, Take};
 pub use folkmoot_fleet::deciding::DecideError;
 use folkmoot_fleet::{Host, deciding};
 use json_patch::PatchOperation;

@@ -5,8 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::members::detector::Liveness;
-use folkmoot_core::engine::{Now, Replica};
+use folkmoot_core::engine::{Liveness, Now, Replica};
 
 /// A member is unreachable after it was down at this many looks in a row. A short stall must not reload every proxy.
 const DOWN_LOOKS: u32 = 4;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;

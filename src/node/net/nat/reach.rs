@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::LinkId;
-use folkmoot_core::engine::members::standing::Reachability;
+use folkmoot_core::engine::message::Reachability;
 
 /// The node is behind a NAT when one peer has failed this often in a row. One failure can be bad luck.
 const FAILURES_MIN: u32 = 2;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::members::standing::Reachability::{BehindNat, Reachable, Unknown};
+use folkmoot_core::engine::message::Reachability::{BehindNat, Reachable, Unknown};
 
 use super::dial_back::DialBack;
 use super::reach::Reach;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::LinkId;
-use folkmoot_core::engine::members::standing::Reachability;
+use folkmoot_core::engine::message::Reachability;
 use futures::AsyncWriteExt;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::swarm::{ConnectionId, Swarm};

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::engine::checkpoint::{Mark, Seen, Snapshot};
-use folkmoot_core::engine::consensus::{QuorumError, QuorumReply, Registers};
-use folkmoot_core::engine::members::detector::Liveness;
-use folkmoot_core::engine::{Deferred, Replica};
+use folkmoot_core::engine::paxos::{QuorumError, QuorumReply, Registers};
+use folkmoot_core::engine::{Deferred, Liveness, Replica};
 
 use super::CheckpointsError;
 use crate::data::DataNode;

@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 
 use folkmoot_core::engine::checkpoint::Snapshot;
-use folkmoot_core::engine::disk::log::intact_start;
 use folkmoot_core::engine::disk::replay::Replay;
+use folkmoot_core::engine::rows::log::intact_start;
 
 use crate::RunError;
 use crate::runtime::handle::wall_ms;

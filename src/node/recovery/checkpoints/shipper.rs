@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::checkpoint::{Mark, Seen};
-use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::{Liveness, Replica};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use folkmoot_core::engine::disk::persist::RowRef;
+use folkmoot_core::engine::rows::persist::RowRef;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{RESERVE_BYTES, Store, check_free};

@@ -11,8 +11,8 @@ use std::fmt;
 
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
-use folkmoot_core::engine::disk::log::RecordCipher;
-use folkmoot_core::engine::disk::persist::Tree;
+use folkmoot_core::engine::rows::log::RecordCipher;
+use folkmoot_core::engine::rows::persist::Tree;
 use rand::TryRng;
 use zeroize::Zeroizing;
 
@@ -126,7 +126,7 @@ impl Place<'_> {
 
 #[cfg(test)]
 mod tests {
-    use folkmoot_core::engine::disk::log::{Append, Contents, Header, SECTOR_BYTES};
+    use folkmoot_core::engine::rows::log::{Append, Contents, Header, SECTOR_BYTES};
 
     use super::*;
 

@@ -7,7 +7,7 @@
 //!
 //! The stored keys have no useful order. So a start sorts the rows in memory.
 
-use folkmoot_core::engine::disk::persist::{StoreWrite, Tree};
+use folkmoot_core::engine::rows::persist::{StoreWrite, Tree};
 
 use super::cipher::{Cipher, Place};
 

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use folkmoot_contract::ClientString;
-use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_node::LockError;
 use futures::future::join_all;
 use rustix::process::Signal;

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::{acquire, settled};
+use super::settled;
 use crate::document::Write;
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{Decision, FieldsOutcome, FieldsVerdict, QuorumError, QuorumReply, QuorumRequest, Take};
+use crate::engine::paxos::lock::RequestId;
+use crate::engine::paxos::samples::acquire;
+use crate::engine::paxos::{Decision, FieldsOutcome, FieldsVerdict, QuorumError, QuorumReply, QuorumRequest, Take};
 use crate::engine::test_cluster::TestCluster;
 
 const REGISTERS_MAX: usize = 40;

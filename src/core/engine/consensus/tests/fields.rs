@@ -2,12 +2,13 @@
 
 use serde_json::{Value as Json, json};
 
-use super::{acquire, acquire_briefly};
+use super::acquire_briefly;
 use crate::crdt::Value;
 use crate::document::{Edit, PlanError, Write};
 use crate::engine::Awaited;
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumRequest, QuorumRequestId};
+use crate::engine::paxos::lock::RequestId;
+use crate::engine::paxos::samples::acquire;
+use crate::engine::paxos::{FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumRequest, QuorumRequestId};
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::write::WriteError;
 

@@ -2,15 +2,17 @@
 
 use serde_json::json;
 
-use super::{acquire, acquire_briefly, ballot, settled};
+use super::{acquire_briefly, settled};
 use crate::crdt::Value;
 use crate::document::plan::Write;
-use crate::engine::consensus::acceptor::RegisterRecord;
-use crate::engine::consensus::lock::{LockChange, LockVerdict, RequestId};
-use crate::engine::consensus::{
-    BallotMessage, Consensus, FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumRequest, StoreId, Voters,
-};
+use crate::engine::consensus::Consensus;
 use crate::engine::members::eviction::departure;
+use crate::engine::paxos::acceptor::RegisterRecord;
+use crate::engine::paxos::lock::{LockChange, LockVerdict, RequestId};
+use crate::engine::paxos::samples::{acquire, ballot};
+use crate::engine::paxos::{
+    BallotMessage, FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumRequest, StoreId, Voters,
+};
 use crate::engine::test_cluster::TestCluster;
 
 /// The limit of registers in these tests. Above this limit, a voter frees unused registers.

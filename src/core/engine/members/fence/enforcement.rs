@@ -7,11 +7,11 @@ use crate::clock::{Clock, NodeId, ReplicaId, Slot};
 use crate::document::batch::{Batch, FullIds, OpRef};
 use crate::engine::Limits;
 use crate::engine::context::Context;
-use crate::engine::disk::rows::PortableBatch;
 use crate::engine::gossip::live::Parked;
 use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
 use crate::engine::outbox::Outbox;
+use crate::engine::rows::journal::PortableBatch;
 use crate::engine::state::State;
 use crate::engine::write::WriteError;
 

@@ -20,18 +20,20 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use folkmoot_base::fence::{Fence, FenceState};
 use serde_json::Value as Json;
 
 use crate::clock::{Clock, Dot, Incarnation, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::crdt::Value;
 use crate::document::view::DocumentView;
 use crate::document::{Address, AddressError, builtin};
-use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{Fields, FieldsChange};
-use crate::engine::context::Identity;
-use crate::engine::disk::persist::{Tree, WriteBatch};
-use crate::engine::disk::rows::Loaded;
+use crate::engine::disk::load::Loaded;
+use crate::engine::keys::Identity;
+use crate::engine::paxos::lock::RequestId;
+use crate::engine::paxos::{Fields, FieldsChange};
+use crate::engine::rows::keys::WROTE;
+use crate::engine::rows::persist::{Tree, WriteBatch};
+
+pub use folkmoot_base::fence::{Fence, FenceState};
 
 pub use enforcement::ReplicaStatus;
 pub use quarantine::{Quarantine, QuarantineSize};
@@ -93,9 +95,6 @@ pub struct Fences {
     /// The incarnation of this process. It becomes `None` once its `wrote/` row is handed to the disk.
     unstored: Option<Incarnation>,
 }
-
-/// The key prefix of the rows that store `Fences::wrote`.
-pub(in crate::engine) const WROTE: &[u8] = b"wrote/";
 
 impl Fences {
     /// The replicas about which a quorum has decided.

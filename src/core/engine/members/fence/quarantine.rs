@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use crate::clock::{Clock, Slot};
-use crate::engine::disk::persist::{Tree, WriteBatch};
-use crate::engine::disk::rows::{PortableBatch, batch_key};
 use crate::engine::limits::Limits;
+use crate::engine::rows::journal::PortableBatch;
+use crate::engine::rows::keys::batch_key;
+use crate::engine::rows::persist::{Tree, WriteBatch};
 
 /// The quarantined batches, ordered by replica and first seq. A batch that does not fit is dropped. If the replica is
 /// released later, this node pulls the dropped ops from a peer.

@@ -7,10 +7,10 @@ use crate::clock::ReplicaId;
 use crate::document::plan::Write;
 use crate::document::{Address, Edit};
 use crate::engine::Awaited;
-use crate::engine::consensus::FieldsOutcome;
-use crate::engine::consensus::lock::RequestId;
 use crate::engine::incident::Incident;
 use crate::engine::io::Event;
+use crate::engine::paxos::FieldsOutcome;
+use crate::engine::paxos::lock::RequestId;
 use crate::engine::test_cluster::{TestCluster, load};
 use crate::engine::write::WriteError;
 

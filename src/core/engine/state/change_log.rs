@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::clock::Clock;
 
 /// The list takes at most 1 MiB. After more changes, a checkpoint compares the position of each document.
-pub(super) const NAMES_MAX: usize = 1 << 16;
+pub(in crate::engine) const NAMES_MAX: usize = 1 << 16;
 /// These names take about 8 MiB. After more deletions, a checkpoint is a full one.
 const GONE_MAX: usize = 1 << 17;
 

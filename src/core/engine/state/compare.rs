@@ -1,7 +1,7 @@
 //! Compares two states entry by entry. An entry is compared only if the clocks of both states cover it.
 //!
 //! A state may lack an entry although its clock covers the entry. There are two possible reasons. Either the entry is
-//! *dead* (a later op removed or replaced it), or a fault of the disk or memory destroyed it. [`iblt`](super::iblt)
+//! *dead* (a later op removed or replaced it), or a fault of the disk or memory destroyed it. [`iblt`](crate::engine::sync::iblt)
 //! finds the entries that only one side has. The next step depends on why the states were compared:
 //!
 //! - *In a catch-up below the sender's collection floor* (rule R3), the entries that only the receiver has are dead.
@@ -14,10 +14,11 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::{Named, State};
 use crate::clock::{Clock, Dot};
 use crate::document::{CellRef, Document, EntryRef};
 use crate::engine::fingerprint::{self, Shards};
-use crate::engine::state::{Named, StagedCell, State};
+use crate::engine::message::chunk::StagedCell;
 
 /// Selects the entries to compare. The clock `meet` must cover them. If `shards` is set, they must be in these shards.
 #[derive(Clone, Debug)]
@@ -52,7 +53,7 @@ impl Scope {
         self.shards.as_ref().is_none_or(|shards| shards.contains(fingerprint::shard_of(document_hash)))
     }
 
-    pub(super) fn holds_document(&self, name: &str) -> bool {
+    pub(in crate::engine) fn holds_document(&self, name: &str) -> bool {
         self.shards.is_none() || self.holds(fingerprint::document_hash(name))
     }
 

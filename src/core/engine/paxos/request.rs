@@ -1,11 +1,14 @@
 //! The kinds of requests to the voters.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::lock::{LockChange, LockVerdict};
-use super::{Applied, Change, Fields, FieldsChange, FieldsVerdict, Guard, Registers, Voter, Voters};
+use super::{Accepted, Applied, Change, Fields, FieldsChange, FieldsVerdict, Guard, Voter, Voters};
 use crate::clock::NodeId;
 use crate::document::codec::{decode_serde, encode_serde};
+
+pub use folkmoot_base::lock::QuorumError;
 
 pub const VOTERS: &str = "voters";
 /// The prefix of the name of a document's register. The register holds the document's lock and its decided fields.
@@ -124,7 +127,7 @@ impl PreparedRequest {
 
 impl QuorumRequest {
     /// Records that voters were asked to accept this value.
-    pub(super) fn note_proposed(&mut self, value: &[u8]) {
+    pub(in crate::engine) fn note_proposed(&mut self, value: &[u8]) {
         if let Self::Fields(change) = self
             && let Ok(guard) = Guard::decode(Some(value))
         {
@@ -142,9 +145,19 @@ impl<V> Applied<V> {
     }
 }
 
+/// The id of one request to the voters.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct QuorumRequestId(pub u64);
+
+/// The result of one request.
+pub type QuorumResult = Result<QuorumReply, QuorumError>;
+
+/// The accepted values of registers, by name.
+pub type Registers = BTreeMap<String, Accepted>;
+
 #[cfg(test)]
 mod tests {
-    use super::super::tests::voter;
+    use super::super::samples::voter;
     use super::*;
 
     #[test]

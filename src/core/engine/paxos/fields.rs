@@ -153,7 +153,7 @@ impl FieldsChange {
     }
 
     /// Applies the whole change or nothing. Discard `guard` unless the result is `Done`.
-    pub(super) fn apply(&self, guard: &mut Guard) -> FieldsOutcome {
+    pub(in crate::engine) fn apply(&self, guard: &mut Guard) -> FieldsOutcome {
         let recent = &guard.fields.recent;
         if recent.iter().any(|(request, _)| *request == self.request) {
             return self.done_again(guard);
@@ -209,7 +209,7 @@ impl FieldsChange {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::acquire;
+    use super::super::samples::acquire;
     use super::*;
 
     fn change(request: u128) -> FieldsChange {

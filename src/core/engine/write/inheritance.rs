@@ -13,20 +13,19 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::consensus::lock::RequestId;
-use super::consensus::{FieldsChange, FieldsOutcome, QuorumReply, QuorumRequestId, QuorumResult};
-use super::context::Context;
-use super::disk::persist::{Tree, WriteBatch};
-use super::members::MembershipView;
-use super::write::WriteError;
-use super::{Mutant, Now};
+use super::WriteError;
 use crate::clock::{Dot, Slot};
 use crate::crdt::{Value, counter};
 use crate::document::codec::encode_serde;
 use crate::document::{Address, PlannedOp};
+use crate::engine::context::Context;
+use crate::engine::members::MembershipView;
+use crate::engine::paxos::lock::RequestId;
+use crate::engine::paxos::{FieldsChange, FieldsOutcome, QuorumReply, QuorumRequestId, QuorumResult};
+use crate::engine::rows::keys::STOPPED;
+use crate::engine::rows::persist::{Tree, WriteBatch};
+use crate::engine::{Mutant, Now};
 
-/// The key of the row with the [`StoppedReplicas`].
-pub(super) const STOPPED: &[u8] = b"estate";
 const HEIR: &str = "heir";
 /// A shorter list is not worth a decision.
 const CLAIMED_MIN: usize = 3;
@@ -37,7 +36,7 @@ const RETRY_MS: u64 = 5_000;
 
 /// The replicas that have counted and then stopped cleanly on this disk.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct StoppedReplicas {
+pub(in crate::engine) struct StoppedReplicas {
     slots: BTreeSet<u32>,
     /// The last known value of [`HEIR`]. No value is set twice, so only one claim can name it successfully.
     heir: Option<Vec<u8>>,
@@ -46,7 +45,7 @@ pub(super) struct StoppedReplicas {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Inheritance {
+pub(in crate::engine) struct Inheritance {
     stopped: StoppedReplicas,
     claim: Claim,
     retry_ms: u64,

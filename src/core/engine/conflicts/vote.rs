@@ -12,19 +12,21 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
 
-use super::lock::RequestId;
-use super::{FieldsChange, FieldsOutcome, QuorumReply, QuorumRequestId, QuorumResult, Voter, Voters};
+use super::escalation::COLLECTION;
+use super::{Conflicts, Documents};
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
 use crate::conflict::detect::Status;
 use crate::conflict::variables::Spent;
 use crate::crdt::Value;
+use crate::document::address::collection_of;
 use crate::document::plan::{Edit, Write};
 use crate::document::{Address, AddressError, path};
-use crate::engine::conflicts::escalation::COLLECTION;
-use crate::engine::conflicts::{Conflicts, Documents, collection_of};
 use crate::engine::io::Now;
 use crate::engine::members::MembershipView;
+use crate::engine::paxos::lock::RequestId;
+use crate::engine::paxos::message::NOMINATION_MAX;
+use crate::engine::paxos::{FieldsChange, FieldsOutcome, QuorumReply, QuorumRequestId, QuorumResult, Voter, Voters};
 
 /// The field of `conflicts/<id>` that holds the outcome.
 pub const OUTCOME: &str = "vote";
@@ -32,8 +34,6 @@ pub const OUTCOME: &str = "vote";
 pub const VOTES_MAX: usize = 128;
 /// The maximum number of requests that wait for their conflict. The leader repeats the others.
 const EARLY_MAX: usize = 2 * VOTES_MAX;
-/// The maximum length of a nomination, in bytes. A voter with a longer value abstains.
-pub const NOMINATION_MAX: usize = 16 << 10;
 /// The timeout of a vote, in µs. A vote that has not ended its conflict by then is repeated.
 const PATIENCE_US: u64 = 2_000_000;
 

@@ -186,7 +186,7 @@ impl<C: Change> Proposal<C> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{ballot, voter};
+    use super::super::samples::{ballot, voter};
     use super::super::{Acceptor, StoreId};
     use super::*;
 

@@ -170,7 +170,7 @@ fn floor_at(wall_ms: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::voter;
+    use super::super::samples::voter;
     use super::*;
 
     #[test]

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::keys::page_key;
 use super::log::Append;
-use super::rows::page_key;
 use crate::document::page::Page;
 
 /// A write to the disk. At most one append and one flush run at the same time.
@@ -19,9 +19,9 @@ pub enum DiskWrite {
 /// All changes since the previous flush.
 #[derive(Debug, Default)]
 pub struct Flush {
-    pub(super) rows: WriteBatch,
+    pub(in crate::engine) rows: WriteBatch,
     /// The changed pages. They share their memory with the state, so the replica does not spend time on copies.
-    pub(super) pages: Vec<(Arc<str>, Page)>,
+    pub(in crate::engine) pages: Vec<(Arc<str>, Page)>,
     /// True if this flush is also a commit. It then contains changes that are not in the log.
     pub is_commit: bool,
     /// The record of this commit, for the archive. It has no batches if they exceeded the limit.

@@ -12,12 +12,11 @@
 //! ```
 
 use super::persist::Tree;
-use super::rows::PortableBatch;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, Slot};
 use crate::document::CellKey;
 use crate::document::batch::check_name;
 use crate::document::cell::entries_are_whole;
-use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer};
 
 /// A change of the replica's durable data.
 #[derive(Debug)]
@@ -79,7 +78,7 @@ impl<'a> Change<'a> {
         })
     }
 
-    pub(super) fn write(&self, w: &mut Writer) {
+    pub(in crate::engine) fn write(&self, w: &mut Writer) {
         match self {
             Self::Replica(id) => {
                 w.u8(1);
@@ -146,6 +145,51 @@ fn decode_clock(bytes: &[u8]) -> Result<Clock, DecodeError> {
         clock.set(dot.slot(), dot.seq());
     }
     Ok(clock)
+}
+
+/// A signed batch with full replica ids, so that it can be read without the replica table. The format is: version,
+/// first, count, signature, ops.
+#[derive(Debug, Clone, Copy)]
+pub struct PortableBatch<'a> {
+    pub first: u64,
+    pub count: usize,
+    pub signature: [u8; 64],
+    pub ops: &'a [u8],
+}
+
+impl<'a> PortableBatch<'a> {
+    pub fn encode(&self) -> Vec<u8> {
+        let mut writer = Writer::new();
+        writer.u8(FORMAT_VERSION);
+        writer.varint(self.first);
+        writer.varint(self.count as u64);
+        writer.raw(&self.signature);
+        writer.raw(self.ops);
+        writer.bytes
+    }
+
+    pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
+        let mut reader = Reader::new(bytes);
+        match reader.u8()? {
+            FORMAT_VERSION => {}
+            version => return Err(DecodeError::Version(version)),
+        }
+        Self::new(reader.varint()?, reader.varint()?, reader.array()?, reader.rest())
+    }
+
+    /// Fails if the numbers are out of range.
+    pub fn new(first: u64, count: u64, signature: [u8; 64], ops: &'a [u8]) -> Result<Self, DecodeError> {
+        // An op has at least five bytes.
+        let fits = (1..=ops.len() as u64 / 5).contains(&count) && first > 0 && first <= Dot::SEQ_MAX - count;
+        if !fits {
+            return Err(DecodeError::Bounds("a batch's header"));
+        }
+        Ok(Self { first, count: count as usize, signature, ops })
+    }
+
+    pub fn last(&self) -> u64 {
+        self.first + self.count as u64 - 1
+    }
 }
 
 /// The record of the next commit. If the record grows too large, the journal drops it and stops. The next commit then

@@ -7,15 +7,15 @@
 
 use std::sync::Arc;
 
-use super::tree::Tree;
+use super::keys::Identity;
+use super::members::peer::Peers;
+use super::members::tree::Tree;
+use super::message::Message;
+use super::outbox::Outbox;
+use super::state::State;
+use super::{Config, Limits, Now};
 use crate::clock::{Dot, NodeId, Slot};
 use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OpWriter, OwnSlots, chain};
-use crate::engine::context::{Context, Identity};
-use crate::engine::members::peer::Peers;
-use crate::engine::message::Message;
-use crate::engine::outbox::Outbox;
-use crate::engine::state::State;
-use crate::engine::{Config, Limits, Now};
 
 /// Ops that are applied here and not yet signed.
 #[derive(Debug)]
@@ -141,18 +141,8 @@ impl Group {
     }
 }
 
-/// Forwards a batch along the tree, with the signature of its origin. In a full mesh, nobody forwards.
-pub(super) fn relay(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) {
-    let origin = cx.state.replica_table.id(batch.replica).node;
-    let to = cx.membership.tree().map(|tree| tree.passes_on(Some(&from), &origin)).unwrap_or_default();
-    if !to.is_empty() {
-        let batch = Batch { ops: &batch.encode_ops(ops, OwnSlots), ..*batch };
-        cx.out.tally.batches_relayed += send_live(batch, false, &to, cx.state, cx.peers, cx.config, cx.out);
-    }
-}
-
 /// Sends a batch to the nodes in `to`. Skips nodes that have no link or are lagging. Returns the number of receivers.
-fn send_live(
+pub(super) fn send_live(
     batch: Batch<'_>,
     prompt: bool,
     to: &[NodeId],

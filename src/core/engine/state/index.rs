@@ -9,8 +9,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::work::count_visits;
 use crate::clock::{Clock, Dot, Slot};
+use crate::engine::work::count_visits;
 
 /// The number of runs in a full block. The tests need several blocks.
 const BLOCK_RUNS: usize = if cfg!(test) { 8 } else { 512 };

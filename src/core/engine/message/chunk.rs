@@ -12,7 +12,22 @@ use crate::clock::{Clock, Dot, HybridTime};
 use crate::document::batch::{Naming, OwnSlots, VALUE_BYTES_MAX, read_cell_name, write_cell_name};
 use crate::document::codec::{DecodeError, Reader, Writer};
 use crate::document::{CellRef, EntryRef};
-use crate::engine::state::{StagedCell, StagedEntry};
+
+/// A cell from a peer. It is buffered until the catch-up ends.
+#[derive(Clone, Debug)]
+pub struct StagedCell<'a> {
+    pub key: &'a [u8],
+    /// The entries, sorted by dot.
+    pub entries: Vec<StagedEntry<'a>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct StagedEntry<'a> {
+    pub entry: EntryRef<'a>,
+    /// Only the dot was sent, because the receiver's clock covered it. The receiver has the entry, or has already
+    /// removed it.
+    pub is_known: bool,
+}
 
 /// A position in the order of cells.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

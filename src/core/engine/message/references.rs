@@ -11,10 +11,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::{read_nodes, read_pairs, write_nodes, write_pairs};
 use crate::clock::{Clock, NodeId, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::{DecodeError, Reader, Writer};
-use crate::engine::message::{read_nodes, read_pairs, write_nodes, write_pairs};
 
 /// Far more nodes than a voter can have links to. Without a bound, differences could add up for ever.
 const REACHED_MAX: usize = 1 << 16;
@@ -56,7 +56,7 @@ pub struct References {
 }
 
 impl References {
-    /// The references of a new link with this [base](super::base).
+    /// The references of a new link with this [base](crate::engine::wire::base).
     pub fn new(base: &Clock) -> Self {
         Self { clocks: std::array::from_fn(|_| base.clone()), reached: Arc::default() }
     }

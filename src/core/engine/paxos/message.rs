@@ -5,9 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::lock::{NAME_MAX, RequestId};
 use super::request::GUARD;
-use super::sweep::Idle;
-use super::vote::NOMINATION_MAX;
 use super::{Accepted, Answer, Ballot, Question, StoreId, Voters};
+use crate::clock::{Clock, Incarnation, NodeId};
 use crate::document::codec::DecodeError;
 
 /// The maximum length of a register's name, in bytes.
@@ -17,6 +16,8 @@ pub const VALUE_MAX: usize = 64 << 10;
 /// All rounds must be below this limit. At a million rounds a second, a cluster reaches this limit after a hundred
 /// thousand years.
 pub const ROUND_MAX: u64 = 1 << 62;
+/// The maximum length of a nomination, in bytes. A voter with a longer value abstains.
+pub const NOMINATION_MAX: usize = 16 << 10;
 /// The maximum number of register names in one message.
 pub const LISTED_MAX: usize = 256;
 
@@ -62,7 +63,7 @@ pub enum BallotMessage {
     Passed {
         request: RequestId,
     },
-    /// Asks the receiver which of these registers are idle there, too. See [`sweep`](super::sweep).
+    /// Asks the receiver which of these registers are idle there, too.
     Idle {
         version: u64,
         registers: Vec<Idle>,
@@ -157,4 +158,39 @@ impl BallotMessage {
         };
         if fits { Ok(()) } else { Err(DecodeError::Bounds("a ballot")) }
     }
+}
+
+/// An answer, and the node that waits for it.
+pub type Due = (NodeId, BallotMessage);
+
+/// An idle register at one voter.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Idle {
+    pub register: String,
+    /// True if the register has decided fields.
+    pub(in crate::engine) is_decided: bool,
+    /// A hash of the accepted value. `None` if this voter accepted no value.
+    pub(in crate::engine) value: Option<u128>,
+}
+
+/// The last report of a node: the number of its own ops that are durable. Reports from its earlier starts are not
+/// needed. A disk that was rolled back to an earlier start lacks all ops in the last report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DurabilityEvidence {
+    /// The id of the node's acceptor store at that time.
+    pub store: StoreId,
+    /// Tells the replicas of one node apart.
+    pub incarnation: Incarnation,
+    /// The last durable op of that incarnation, or the number of commits with votes in that store.
+    pub seq: u64,
+}
+
+/// What a voter remembers about the registers that it has freed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Freed {
+    /// The version of the voters after the last recovery, or 0. A recovery starts the clock again, because some ops of
+    /// the old clock may be lost with the old voters.
+    pub since: u64,
+    /// Covers the writes that published the last decisions of these registers.
+    pub clock: Clock,
 }

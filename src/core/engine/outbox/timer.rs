@@ -48,14 +48,14 @@ impl CommitTimer {
     }
 
     /// True if a commit should start as soon as the disk is ready.
-    pub(super) fn is_due(&mut self, now: Now) -> bool {
+    pub(in crate::engine) fn is_due(&mut self, now: Now) -> bool {
         if self.due_us() <= now.mono_us {
             (self.is_touched, self.lazy_due_us, self.votes_due_us) = (true, None, None);
         }
         self.is_touched
     }
 
-    pub(super) fn on_commit(&mut self, now: Now) {
+    pub(in crate::engine) fn on_commit(&mut self, now: Now) {
         *self = Self { committed_us: now.mono_us, ..Self::default() };
     }
 }

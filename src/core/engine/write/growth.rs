@@ -2,12 +2,11 @@
 //!
 //! The writes of peers and the decisions of the voters are never refused.
 
-use super::conflicts::MAILBOXES;
-use super::state::State;
-use super::write::WriteError;
+use super::WriteError;
 use crate::document::cell::is_removed_shares;
-use crate::document::collections::{self, Property};
+use crate::document::collections::{self, MAILBOXES, Property};
 use crate::document::{Address, PlannedOp};
+use crate::engine::state::State;
 
 /// A smaller value counts as this size. So a full node still takes the next value of a number or of a short status.
 const VALUE_BYTES_MIN: usize = 32;

@@ -345,7 +345,7 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{acquire, queue, waiter};
+    use super::super::samples::{acquire, queue, waiter};
     use super::*;
 
     /// Request `n` takes over an expired lock. `of` is the request that held the lock.

@@ -168,7 +168,7 @@ impl Acceptor {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::ballot;
+    use super::super::samples::ballot;
     use super::*;
 
     fn accept(ballot: Ballot, value: u8) -> Question {

@@ -173,7 +173,7 @@ fn without_flipped_bit(sector: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns a copy of the file in which single flipped bits are corrected.
-pub(super) fn corrected(file: &[u8]) -> Vec<u8> {
+pub(in crate::engine) fn corrected(file: &[u8]) -> Vec<u8> {
     let mut file = file.to_vec();
     let broken =
         file.chunks_mut(SECTOR_BYTES).filter(|sector| Sector::read(sector).is_none() && **sector != [0; SECTOR_BYTES]);

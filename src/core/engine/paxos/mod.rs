@@ -1,0 +1,46 @@
+//! The algorithm behind [`consensus`](super::consensus), and the values that it decides. Each register has its own
+//! single-decree, leaderless consensus: Rystsov, "CASPaxos: Replicated State Machines without logs" (2018).
+//!
+//! | | |
+//! |---|---|
+//! | [`number`] | ballots, which identify attempts and put them in order |
+//! | [`voters`] | the nodes that decide, and how that set changes |
+//! | [`acceptor`] | the promises and accepted values of one voter |
+//! | [`proposal`] | one attempt to change one register, from the first question to the decision |
+//! | [`request`] | the kinds of requests |
+//! | [`decision`] | a change of decided fields, as programs request it |
+//! | [`lock`], [`fields`], [`guard`] | locks; decided fields of a document; the register that holds both |
+//! | [`message`] | messages between nodes |
+//!
+//! Nothing here knows a link, a disk or the state. So the models in `tests/ballots` can check ballots, voters,
+//! acceptors, proposals and locks. Where possible, they try every order of messages.
+
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub mod acceptor;
+pub mod decision;
+pub(crate) mod fields;
+pub(crate) mod guard;
+pub mod lock;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub(crate) mod message;
+pub(crate) mod number;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub(crate) mod proposal;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub mod request;
+pub(crate) mod voters;
+
+#[cfg(test)]
+pub(super) mod samples;
+
+pub use acceptor::{Accepted, Acceptor, Answer, Question};
+pub use decision::{Decision, DecisionError, Take};
+pub use fields::{FieldValue, Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
+pub use folkmoot_base::lease::{Duty, Lease};
+pub use guard::Guard;
+pub use lock::{LeaseState, Lock};
+pub use message::{BallotMessage, Due, DurabilityEvidence, Freed};
+pub use number::Ballot;
+pub use proposal::{Applied, Change, Promise, Proposal, Step};
+pub use request::{QuorumError, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Registers};
+pub use voters::{StoreId, Voter, Voters};
