@@ -219,7 +219,7 @@ fn awaits_a_fence(world: &World) -> bool {
 fn can_write_down(world: &World, home: usize, replica: &ReplicaId) -> bool {
     let Some(at) = world.hosts[home].replica().filter(|_| world.hosts[home].stays) else { return false };
     let is_visible = fence::address(replica).is_ok_and(|address| world.is_visible(home, address.as_str()));
-    is_visible && at.id().node != replica.node && at.fences().check_write(1, at.state()).is_ok()
+    is_visible && at.id().node != replica.node && at.check_unfenced().is_ok()
 }
 
 fn request(host: usize, replica: ReplicaId, change: FieldsChange, next: Option<FenceState>) -> Option<Request> {

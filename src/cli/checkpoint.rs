@@ -154,8 +154,7 @@ pub async fn checkpoint(
         CheckpointCommand::Diff { from, to, prefix, key } => {
             let key = key.read()?;
             let key = key.as_deref();
-            let (from, to) =
-                (load(&api, &from, key).await?.into_contents(), load(&api, &to, key).await?.into_contents());
+            let (from, to) = (Contents::of(load(&api, &from, key).await?), Contents::of(load(&api, &to, key).await?));
             diff(&from, &to, &prefix.unwrap_or_default(), output)
         }
         CheckpointCommand::Rm(args) => forget(&api, args, output).await,

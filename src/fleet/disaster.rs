@@ -5,7 +5,7 @@ use std::sync::Arc;
 use folkmoot_core::engine::checkpoint::Checkpoint;
 use folkmoot_core::engine::keys::Keys;
 use folkmoot_core::engine::write::WriteError;
-use folkmoot_core::engine::{Config, Now, Replica};
+use folkmoot_core::engine::{Config, Now, Replica, Restoring};
 use serde_json::{Map, Value as Json, json};
 
 use super::capacity::{self, ESCROW, Escrow, FREED, PLACED};
@@ -17,7 +17,7 @@ use super::{tasks, vms};
 /// The first fencing token depends on the second of `now`. Carry out the replica's outputs only after that second has
 /// ended. Otherwise another restore could begin with the same token.
 pub fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>, now: Now) -> Result<Replica, WriteError> {
-    let mut restoring = checkpoint.restore(config, keys, now)?;
+    let mut restoring = Restoring::new(checkpoint, config, keys, now)?;
     restoring.adjust(vms::COLLECTION, vms::restored);
     // Unlike an import, a checkpoint keeps the time of each write. So the delay of a task needs no correction.
     restoring.adjust(tasks::COLLECTION, |fields| tasks::restored(fields, 0));

@@ -316,9 +316,9 @@ fn a_write_that_was_planned_without_the_lock_is_applied_as_planned() {
     world.put(1, "docs/3", json!({ "a": 1 }));
     let now = world.now;
     let replica = &mut world.nodes[1].replica;
-    assert!(planned.is_current(replica.documents()));
+    assert!(replica.is_current(&planned));
     replica.write_planned(&writes, planned, Awaited::Here, now).unwrap();
-    assert!(!late.is_current(replica.documents()));
+    assert!(!replica.is_current(&late));
     world.carry_out(1);
     world.settle();
     for node in 0..2 {
@@ -336,7 +336,7 @@ fn a_batch_that_writes_a_document_twice_is_applied_after_another_write() {
     world.put(0, "docs/2", json!({ "a": 0 }));
     let now = world.now;
     let replica = &mut world.nodes[0].replica;
-    assert!(planned.is_current(replica.documents()));
+    assert!(replica.is_current(&planned));
     replica.write_planned(&twice, planned, Awaited::Here, now).unwrap();
     world.carry_out(0);
     world.settle();
@@ -354,7 +354,7 @@ fn a_write_is_planned_again_after_a_policy_changed() {
     world.put(0, "docs/1", json!({ "a": 1 }));
     let planned = plan_apart(&world.nodes[0].replica, &writes);
     world.put(0, "policies/1", json!({ "definition": { "rules": [] } }));
-    assert!(!planned.is_current(world.nodes[0].replica.documents()));
+    assert!(!world.nodes[0].replica.is_current(&planned));
 }
 
 #[test]
@@ -373,10 +373,10 @@ fn an_edit_of_a_large_text_is_prepared_in_advance_and_merges_with_concurrent_edi
     assert_eq!(replica.own_seq(), before);
 
     let planned = plan_apart(replica, &writes);
-    assert!(planned.is_current(replica.documents()));
+    assert!(replica.is_current(&planned));
     world.edit(1, "disks/1", splice(text.len(), "last"));
     world.settle();
-    assert!(!planned.is_current(world.nodes[0].replica.documents()));
+    assert!(!world.nodes[0].replica.is_current(&planned));
     let drafts = planned.into_drafts();
     world.nodes[0].replica.write_drafted(&writes, &drafts, Awaited::Here, now).unwrap();
     world.carry_out(0);

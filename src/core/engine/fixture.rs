@@ -52,7 +52,8 @@ impl Fixture {
         let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&[n; 32]));
         let id = ReplicaId { node: keys.node(), incarnation: config.incarnation };
         let loaded = Loaded { cluster: Some(ClusterId([9; 16])), ..Loaded::default() };
-        let (membership, Loaded { mut state, log, .. }) = (Membership::load(&loaded, now), loaded);
+        let (membership, Loaded { mut state, log, .. }) =
+            (Membership::load(loaded.cluster, loaded.data_flag, now), loaded);
         let disk = Persistence::new(&mut state, log, id.node, &config.limits);
         let own = Identity { id, slot: state.intern(id).unwrap(), keys, started_ms: now.wall_ms };
         Self {

@@ -163,7 +163,7 @@ pub(super) fn send_live(
                 link.probing.expect_answer();
             }
             out.tally.windows_closed += u64::from(link.lagging);
-            link.send_bytes(*peer, &named, message.clone(), &state.replica_table, out);
+            link.wire.send_bytes((*peer, link.id), &named, message.clone(), &state.replica_table, out);
             sent += 1;
         }
     }

@@ -10,7 +10,7 @@ use super::conflicts::Finding;
 use super::disk::persistence::{FlushInfo, Waiting};
 use super::fixture::Fixture;
 use super::gossip::live::Parked;
-use super::members::fence::{Fence, FenceState, Fences};
+use super::members::fence::{Fence, FenceState};
 use super::message::{Beat, Message};
 use super::partition::Cuts;
 use super::past::ClockReports;
@@ -21,7 +21,7 @@ use super::sync::Synchronizer;
 use super::sync::pull::Finished;
 use super::wire::base::Step;
 use super::wire::messages::{Wire, on_announce};
-use super::write::WriteError;
+use super::write::{WriteError, check_fences};
 use super::{Event, Incident, LinkId, Liveness, Output};
 use crate::clock::Clock;
 use crate::document::batch::PeerSlots;
@@ -97,15 +97,15 @@ fn a_fence_quarantines_later_batches_until_it_is_released() {
     let ((mut a, mut b), mut parked) = (pair(), Parked::default());
     let (replica, by, reason) = (a.own.id.to_string(), "ada".into(), String::new());
     let fence = Fence { replica, version: 1, seq: 0, state: FenceState::Fenced, by, reason, at_ms: 0 };
-    Fences::enforce(a.own.id, fence.clone(), &mut parked, &mut lend!(ops, b, b.now));
+    parked.on_fence(a.own.id, fence.clone(), &mut lend!(ops, b, b.now));
     gossip(&mut b, &mut parked, &batch(&mut a, "c/1", json!({ "n": 1 })));
     assert_eq!((b.get("c/1"), b.out.tally.batches_quarantined), (json!(null), 1));
 
-    Fences::enforce(a.own.id, fence.clone(), &mut Parked::default(), &mut lend!(ops, a, a.now));
-    assert!(matches!(a.fences.check_write(1, &a.state), Err(WriteError::Fenced { seq: 0, .. })));
+    Parked::default().on_fence(a.own.id, fence.clone(), &mut lend!(ops, a, a.now));
+    assert!(matches!(check_fences(1, &a.fences, &a.state), Err(WriteError::Fenced { seq: 0, .. })));
 
     let released = Fence { version: 2, state: FenceState::Released, ..fence };
-    Fences::enforce(a.own.id, released, &mut parked, &mut lend!(ops, b, b.now));
+    parked.on_fence(a.own.id, released, &mut lend!(ops, b, b.now));
     parked.take_in_released(&mut Synchronizer::new(&b.config.incarnation, b.now), &mut lend!(ops, b, b.now));
     assert_eq!(b.get("c/1"), json!({ "n": 1 }));
 }
@@ -176,12 +176,17 @@ fn a_clock_report_counts_once_its_ops_are_durable() {
     let ((mut a, mut b), mut reports) = (pair(), ClockReports::default());
     a.put("c/1", json!({ "n": 1 }));
     let from = a.own.id.node;
-    ClockReports::default().send_if_due(b.own.id.node, Beat::Steady, &a.consensus, &mut lend!(ops, a, a.now));
+    ClockReports::default().send_if_due(
+        b.own.id.node,
+        Beat::Steady,
+        a.consensus.electorate(),
+        &mut lend!(ops, a, a.now),
+    );
     let mut reported = Clock::new();
     receive(&mut b, &a.sent(), |b, message, _| {
         if let Message::ClockReport(report) = message {
             reported = report.clock.clone();
-            reports.on_report(from, report, &b.consensus, &Clock::new(), &mut lend!(ops, b, b.now));
+            reports.on_report(from, report, b.consensus.electorate(), &Clock::new(), &mut lend!(ops, b, b.now));
         }
     });
     assert_eq!(reports.heard_until(&from).ms(), 0);

@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 
 use super::Event;
-use super::consensus::Consensus;
 use super::context::Context;
+use super::members::Electorate;
 use super::members::member::Members;
 use super::message::{Beat, ClockReport, Message};
 use super::rows::journal::Change;
@@ -81,41 +81,41 @@ impl ClockReports {
     }
 
     /// Call this after each heartbeat.
-    pub(super) fn send_if_due(&mut self, peer: NodeId, beat: Beat, consensus: &Consensus, cx: &mut Context<'_>) {
+    pub(super) fn send_if_due(&mut self, peer: NodeId, beat: Beat, electorate: Electorate<'_>, cx: &mut Context<'_>) {
         let Some(link) = cx.peers.established(&peer) else { return };
         let is_due = link.clock_reported_ms.is_none_or(|at_ms| cx.now.mono_ms() >= at_ms + REPORT_EVERY_MS);
-        if is_due && (beat == Beat::Steady || consensus.votes_here() || votes(&peer, consensus)) {
-            self.send(&[peer], false, consensus, cx);
+        if is_due && (beat == Beat::Steady || electorate.votes_here() || votes(&peer, electorate)) {
+            self.send(&[peer], false, electorate, cx);
         } else if is_due && self.clock_ahead_ms(&peer) > cx.config.max_clock_skew_ms {
             // Otherwise this node would never learn that the peer's clock was corrected.
-            self.ask(&[peer], consensus, cx);
+            self.ask(&[peer], electorate, cx);
         }
     }
 
     /// Sends clock reports that these peers must answer.
-    pub(super) fn ask(&mut self, peers: &[NodeId], consensus: &Consensus, cx: &mut Context<'_>) {
-        self.send(peers, true, consensus, cx);
+    pub(super) fn ask(&mut self, peers: &[NodeId], electorate: Electorate<'_>, cx: &mut Context<'_>) {
+        self.send(peers, true, electorate, cx);
     }
 
     /// Call this once for each round of heartbeats. A voter asks the members for those that have no link to them.
-    pub(super) fn answer_requests(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
+    pub(super) fn answer_requests(&mut self, electorate: Electorate<'_>, cx: &mut Context<'_>) {
         let Some(latest) = self.requests.values().map(|(at, _)| *at).max() else { return };
-        self.summarize(consensus, cx);
+        self.summarize(electorate, cx);
         let (final_until, now_ms) = (self.summary.0.final_until, cx.now.mono_ms());
         let done = self.requests.extract_if(.., |_, (at, until_ms)| final_until >= *at || now_ms >= *until_ms);
         let done = Vec::from_iter(done.map(|(node, _)| node));
-        self.send(&done, false, consensus, cx);
+        self.send(&done, false, electorate, cx);
         if !self.requests.is_empty() && now_ms >= self.next_ask_ms {
             self.next_ask_ms = now_ms + ASK_EVERY_MS;
             let unheard = Vec::from_iter(cx.peers.neighbours().filter(|node| self.heard_until(node) < latest));
-            self.ask(&unheard, consensus, cx);
+            self.ask(&unheard, electorate, cx);
         }
     }
 
-    fn summarize(&mut self, consensus: &Consensus, cx: &Context<'_>) {
+    fn summarize(&mut self, electorate: Electorate<'_>, cx: &Context<'_>) {
         // A node that has not caught up may not know all members.
         let heard = self.heard(cx.membership.members(), cx.own.id.node).filter(|_| cx.membership.has_current_data());
-        let (is_voter, mut down, mut until) = (consensus.votes_here(), BTreeMap::new(), None::<HybridTime>);
+        let (is_voter, mut down, mut until) = (electorate.votes_here(), BTreeMap::new(), None::<HybridTime>);
         for (node, at) in heard {
             match is_voter && !cx.membership.overview().reached.contains(&node) {
                 true => _ = down.insert(node, at),
@@ -125,11 +125,11 @@ impl ClockReports {
         self.summary = (Summary { final_until: until.unwrap_or_default(), down }, cx.now.mono_ms() + REPORT_EVERY_MS);
     }
 
-    fn send(&mut self, to: &[NodeId], asks: bool, consensus: &Consensus, cx: &mut Context<'_>) {
+    fn send(&mut self, to: &[NodeId], asks: bool, electorate: Electorate<'_>, cx: &mut Context<'_>) {
         // An earlier summary stays true. A voter of a large cluster sends too many reports to visit all members for
         // each.
         if cx.membership.tree().is_none() || cx.now.mono_ms() >= self.summary.1 {
-            self.summarize(consensus, cx);
+            self.summarize(electorate, cx);
         }
         cx.flush_group();
         let (at, Summary { final_until, down }) = (cx.hybrid.stamp(cx.now.wall_ms), &self.summary.0);
@@ -145,7 +145,7 @@ impl ClockReports {
         &mut self,
         peer: NodeId,
         mut report: ClockReport,
-        consensus: &Consensus,
+        electorate: Electorate<'_>,
         durable: &Clock,
         cx: &mut Context<'_>,
     ) {
@@ -155,9 +155,9 @@ impl ClockReports {
             report.at = HybridTime::end_of_ms(cx.now.wall_ms);
         }
         if report.asks {
-            self.send(&[peer], false, consensus, cx);
+            self.send(&[peer], false, electorate, cx);
             // A voter has links to all members itself.
-            if consensus.votes_here() && cx.membership.tree().is_some() && !votes(&peer, consensus) {
+            if electorate.votes_here() && cx.membership.tree().is_some() && !votes(&peer, electorate) {
                 self.requests.entry(peer).or_insert((report.at, cx.now.mono_ms() + REQUEST_MS));
             }
         }
@@ -193,6 +193,6 @@ impl ClockReports {
     }
 }
 
-fn votes(node: &NodeId, consensus: &Consensus) -> bool {
-    consensus.voters().is_some_and(|voters| voters.at(node).next().is_some())
+fn votes(node: &NodeId, electorate: Electorate<'_>) -> bool {
+    electorate.voters.is_some_and(|voters| voters.at(node).next().is_some())
 }

@@ -25,9 +25,15 @@ impl VmIndex {
         self.by_worker.get(worker).into_iter().flatten()
     }
 
-    /// The workers on which some VM may run.
-    pub(super) fn workers(&self) -> impl Iterator<Item = &str> {
-        self.by_worker.keys().map(|worker| &**worker)
+    /// The names of the workers and the hosts on which a VM may run.
+    pub(super) fn hosts(&self, state: &State, schemas: &Schemas) -> BTreeSet<String> {
+        let node_of = |worker: &str| {
+            let (document, schema) = (state.document(&format!("workers/{worker}"))?, schemas.of("workers").0);
+            let view = DocumentView::of_fields(document, schema, &state.replica_table, &|it| it == "automatic")?;
+            view.fields.get("automatic")?["node"].as_str().map(str::to_owned)
+        };
+        let workers = || self.by_worker.keys().map(|worker| &**worker);
+        workers().map(str::to_owned).chain(workers().filter_map(node_of)).collect()
     }
 
     /// Call this after the document of a VM has changed.
@@ -81,7 +87,7 @@ mod tests {
         for round in 0..2 {
             for node in 0..2 {
                 assert_eq!(["ash", "oak"].map(|worker| on(&world, node, worker)), ["vms/a", "vms/b"], "{round}");
-                assert_eq!(Vec::from_iter(world.replica(node).vms().workers()), ["ash", "oak"]);
+                assert_eq!(Vec::from_iter(world.replica(node).vms().by_worker.keys().map(|it| &**it)), ["ash", "oak"]);
                 world.restart(node, None);
             }
         }

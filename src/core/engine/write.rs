@@ -10,11 +10,12 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 use self::inheritance::Inheritance;
-use super::conflicts::Documents;
 use super::context::Context;
 use super::members::Membership;
-use super::members::fence::FenceState;
-use super::{Incident, Mutant};
+use super::members::fence::{Fence, FenceState, Fences};
+use super::schemas::Schemas;
+use super::state::State;
+use super::{Config, Incident, Mutant};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
 use crate::crdt::based::{self, Tips, Versioning};
 use crate::crdt::{counter, register};
@@ -66,6 +67,12 @@ pub enum WriteError {
         /// Its size.
         bytes: usize,
     },
+}
+
+/// Fails if a write of `more` ops would go beyond a fence of this node.
+pub(super) fn check_fences(more: usize, fences: &Fences, state: &State) -> Result<(), WriteError> {
+    let Some(Fence { replica, seq, state, .. }) = fences.bars_write(more, state) else { return Ok(()) };
+    Err(WriteError::Fenced { replica: replica.clone(), seq: *seq, state: *state })
 }
 
 fn fenced_until(state: FenceState) -> &'static str {
@@ -132,10 +139,10 @@ impl WriteSnapshot {
 
 impl Planned {
     /// True if the ops can be applied as planned, because the documents, schemas and policies have not changed.
-    pub fn is_current(&self, current: Documents<'_>) -> bool {
+    pub(super) fn is_current(&self, state: &State, schemas: &Schemas) -> bool {
         let WriteSnapshot { targets, rule_changes, .. } = &self.snapshot;
-        *rule_changes == current.schemas.rule_changes()
-            && targets.iter().all(|(address, then, _)| match (then, current.state.document(address.as_str())) {
+        *rule_changes == schemas.rule_changes()
+            && targets.iter().all(|(address, then, _)| match (then, state.document(address.as_str())) {
                 (Some(then), Some(now)) => then.is_same(now),
                 (then, now) => then.is_none() && now.is_none(),
             })
@@ -258,10 +265,11 @@ impl LocalWrites {
         &self,
         addresses: impl Iterator<Item = &'a Address>,
         me: Slot,
-        documents: Documents<'_>,
+        config: &Config,
+        state: &State,
+        schemas: &Schemas,
         membership: &Membership,
     ) -> WriteSnapshot {
-        let Documents { config, state, schemas, .. } = documents;
         let target = |address: &Address| {
             (address.clone(), state.document(address.as_str()).cloned(), schemas.of(address.collection()).0.clone())
         };
@@ -346,7 +354,7 @@ impl LocalWrites {
         if is_large {
             check_size(ops())?;
         }
-        cx.fences.check_write(planned.len(), cx.state)?;
+        check_fences(planned.len(), cx.fences, cx.state)?;
         let replaced = latest_replaced(planned, cx);
         let at = cx.hybrid.stamp_after(replaced, cx.now.wall_ms);
         check_own_clock(cx);

@@ -22,11 +22,12 @@ mod sides;
 pub use account::{Counted, ObservationSummary, Partition, accounts};
 pub use conflict::PartitionConflict;
 use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::partition::observations;
 pub use sides::{OneWay, Side};
 
 /// Builds the reports from all observations that this node has. The oldest partition comes first.
 pub fn partitions(replica: &Replica) -> Vec<Partition> {
-    let mut partitions = accounts(&replica.documents().observations());
+    let mut partitions = accounts(&observations(replica.documents()));
     for partition in &mut partitions {
         account::set_names(partition, |node| Some(replica.members().get(node)?.name.clone()));
         partition.conflicts = partition.examples.iter().map(|example| conflict::report(example, replica)).collect();

@@ -47,8 +47,7 @@ pub(crate) async fn correct_announcement(members: Members) {
         announcer.is_some_and(|announcer| announcer != own)
     };
     let is_foreign = |replica: &Replica| {
-        let may_announce =
-            !replica.membership().is_written_off() && replica.fences().check_write(1, replica.state()).is_ok();
+        let may_announce = !replica.membership().is_written_off() && replica.check_unfenced().is_ok();
         may_announce && has_other_announcer(replica)
     };
     let mut due = tokio::time::interval(EVERY);

@@ -42,7 +42,7 @@ pub(crate) async fn record_silences(node: DataNode) {
     loop {
         followed.iter_mut().for_each(|(collection, changes)| adopt_changed(&node, collection, changes));
         // This node could not record a silence now, so others must not rely on what it wrote.
-        let is_fenced = node.look(|replica| replica.fences().check_write(1, replica.state()).is_err());
+        let is_fenced = node.look(|replica| replica.check_unfenced().is_err());
         if cannot_write != (is_fenced || node.check_node().is_err()) {
             cannot_write = !cannot_write;
             let _ = node.inner.with_replica(|replica, _| replica.set_cannot_write(cannot_write));

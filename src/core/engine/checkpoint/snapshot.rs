@@ -55,13 +55,13 @@ fn changed_since(mark: &Mark, cx: &Context<'_>) -> Option<Deferred<Vec<Named>>> 
     cx.state.changed_after(position)
 }
 
-impl Loaded {
+impl Snapshot {
     /// A full snapshot of a store whose node does not run. It has no registers, because the votes of one node do not
     /// show what a majority has decided.
-    pub fn into_snapshot(self, node: &str, at_ms: u64) -> Result<Snapshot, CheckpointError> {
-        let (mut state, cluster) = (self.state, self.cluster.ok_or(CheckpointError::NoCluster)?);
+    pub fn of_store(loaded: Loaded, node: &str, at_ms: u64) -> Result<Self, CheckpointError> {
+        let (mut state, cluster) = (loaded.state, loaded.cluster.ok_or(CheckpointError::NoCluster)?);
         let documents = state.snapshot().finish();
-        let consensus = Consensus::load(self.ballots, 0, ReplicaId::from_bytes(&[0; 48]), std::iter::empty());
+        let consensus = Consensus::load(loaded.ballots, 0, ReplicaId::from_bytes(&[0; 48]), std::iter::empty());
         let header = Header {
             id: format!("cp-{at_ms}-{:08x}", xxh3_64(&encode_serde(&state.digest())) as u32),
             parent: None,
@@ -81,9 +81,7 @@ impl Loaded {
         let (registers, replicas, parent, position) = Default::default();
         Ok(Snapshot { header, meta: state.meta_rows(), documents, registers, replicas, parent, position })
     }
-}
 
-impl Snapshot {
     /// See [`Replica::checkpoint`](crate::engine::Replica::checkpoint).
     pub(in crate::engine) fn take(
         since: Option<&Mark>,

@@ -7,12 +7,12 @@ use serde_json::{Value as Json, json};
 use super::{Chain, Checkpoint, CheckpointError, Header, Mark, Seen, Snapshot, check_file};
 use crate::crdt::Value;
 use crate::document::{Edit, Write};
-use crate::engine::Event;
 use crate::engine::paxos::lock::RequestId;
 use crate::engine::paxos::message::LISTED_MAX;
 use crate::engine::paxos::{FieldsChange, QuorumReply, Registers};
 use crate::engine::state::change_log::NAMES_MAX;
 use crate::engine::test_cluster::TestCluster;
+use crate::engine::{Contents, Event};
 
 fn settled(nodes: usize) -> TestCluster {
     let mut net = TestCluster::new(nodes);
@@ -28,7 +28,7 @@ fn documents(chain: &[&Snapshot], prefix: &str) -> Json {
     let files: Vec<Vec<u8>> = chain.iter().map(|snapshot| snapshot.to_bytes()).collect();
     let (header, mut folded) = (Chain::of(&files).unwrap().verify().unwrap(), Vec::new());
     Chain::of(&files).unwrap().fold(&header, |piece| folded.extend(piece)).unwrap();
-    Checkpoint::load(&[folded]).unwrap().into_contents().documents(prefix).collect()
+    Contents::of(Checkpoint::load(&[folded]).unwrap()).documents(prefix).collect()
 }
 
 fn decide_host(net: &mut TestCluster, node: usize, name: &str, host: &str) {
@@ -166,7 +166,7 @@ fn a_small_change_of_a_large_document_costs_few_pages_and_merged_changes_keep_ea
         assert_eq!(check_file(&merged[..], snapshot.header.at_ms).as_ref(), Ok(&snapshot.header));
         let mut read = Chain::of(&files[..2]).unwrap();
         read.push_changes(&merged, &snapshot.header.id).unwrap();
-        assert_eq!(&Json::from_iter(read.load().unwrap().into_contents().documents("notes/")), version);
+        assert_eq!(&Json::from_iter(Contents::of(read.load().unwrap()).documents("notes/")), version);
     }
 }
 

@@ -151,7 +151,7 @@ impl Consensus {
     }
 
     fn attempt(&mut self, register: &Arc<str>, cx: &Context<'_>) {
-        if let Err(error) = self.check_quorum(cx.peers) {
+        if let Err(error) = self.electorate().check_quorum(cx.peers) {
             return self.end_without(register, error, cx);
         }
         let Some(voters) = &self.voters else { return };
@@ -297,7 +297,7 @@ impl Consensus {
     /// Ends an attempt early if too few voters can still agree, because the others refused or are unreachable.
     fn give_up_hopeless(&mut self, register: &Arc<str>, cx: &Context<'_>) {
         let proposal = self.running.get(register).and_then(|running| running.proposal.as_ref());
-        if proposal.is_some_and(|proposal| proposal.is_hopeless(|voter| self.reaches(cx.peers, voter))) {
+        if proposal.is_some_and(|proposal| proposal.is_hopeless(|voter| self.electorate().reaches(cx.peers, voter))) {
             self.try_later(register, cx);
         }
     }
@@ -378,7 +378,8 @@ impl Consensus {
             if cx.now.mono_us >= running.at.begun_us + ASK_US {
                 let full = running.at.met_full_voter.then_some(QuorumError::Full);
                 let behind = self.is_behind(cx).then_some(QuorumError::Behind);
-                let error = self.check_quorum(cx.peers).err().or(full).or(behind).unwrap_or(QuorumError::Unknown);
+                let error =
+                    self.electorate().check_quorum(cx.peers).err().or(full).or(behind).unwrap_or(QuorumError::Unknown);
                 self.end_without(&register, error, cx);
             } else if running.proposal.take().is_some() {
                 self.try_later(&register, cx);
@@ -394,7 +395,7 @@ impl Consensus {
         if self.running.is_empty() {
             return;
         }
-        if let Err(error) = self.check_quorum(cx.peers) {
+        if let Err(error) = self.electorate().check_quorum(cx.peers) {
             let registers = self.running_where(|running| !running.accepting);
             registers.iter().for_each(|register| self.end(register, Err(error), cx));
         }

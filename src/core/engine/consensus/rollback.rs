@@ -30,11 +30,6 @@ impl Consensus {
         }
     }
 
-    /// The number of commits with votes on this node's disk.
-    pub(in crate::engine) fn durable_votes(&self) -> u64 {
-        self.storage.votes.durable
-    }
-
     /// True if this node's disk lacks ops that the evidence reports as durable. A store created at this start cannot
     /// have lost anything.
     fn was_set_back(&self, evidence: &DurabilityEvidence) -> bool {
@@ -93,12 +88,6 @@ impl Consensus {
         {
             self.keep_evidence(peer, evidence);
         }
-    }
-
-    /// The last report of a peer. This node sends it back to the peer. Prefers the last report that the peer made as a
-    /// voter: a rollback can undo the peer's resignation, and the peer then returns with its old store id.
-    pub(in crate::engine) fn evidence_of(&self, peer: &NodeId, record: &Peer) -> Option<DurabilityEvidence> {
-        self.evidence.get(peer).copied().or(record.evidence)
     }
 }
 

@@ -12,20 +12,21 @@ use super::survey::Survey;
 use super::sweep::Sweep;
 use super::transfer::Transfer;
 use crate::clock::{Clock, Incarnation, NodeId, ReplicaId};
+use crate::engine::Config;
 use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
 use crate::engine::io::{Event, Now};
+use crate::engine::members::Electorate;
 use crate::engine::members::member::Members;
-use crate::engine::members::peer::{Peer, Peers};
+use crate::engine::members::peer::Peers;
 use crate::engine::message::{Overview, Standing};
 use crate::engine::paxos::lock::Watch;
 use crate::engine::paxos::{
-    Acceptor, BallotMessage, Due, DurabilityEvidence, Freed, Promise, QuorumError, QuorumRequestId, QuorumResult,
-    StoreId, Voter, Voters,
+    Acceptor, BallotMessage, Due, DurabilityEvidence, Freed, Promise, QuorumRequestId, QuorumResult, StoreId, Voter,
+    Voters,
 };
 use crate::engine::state::State;
 use crate::engine::timing::Timing;
-use crate::engine::{Config, Liveness};
 
 /// The time, and the other nodes as the replica sees them now.
 pub(in crate::engine) struct Context<'a> {
@@ -203,49 +204,26 @@ impl Consensus {
         self.place(node).is_some()
     }
 
-    /// True if this node is a voter.
-    pub(in crate::engine) fn votes_here(&self) -> bool {
-        self.voters.as_ref().is_some_and(|voters| voters.has(&self.own()))
-    }
-
     /// The position of `node` among the voters. `None` if the voters do not include `node` with the local store id.
     pub fn place(&self, node: &NodeId) -> Option<usize> {
-        let own = Voter { node: *node, store: self.store() };
-        self.voters.as_ref()?.all().iter().position(|voter| *voter == own)
+        self.electorate().place(node)
+    }
+
+    /// The voters, and this node's standing among them.
+    pub(in crate::engine) fn electorate(&self) -> Electorate<'_> {
+        Electorate {
+            node: &self.id.node,
+            store: &self.storage.id,
+            voters: self.voters.as_ref(),
+            evidence: &self.evidence,
+            durable_votes: self.storage.votes.durable,
+            watch: &self.watch,
+        }
     }
 
     /// This node's id and store id as a [`Voter`]. The node need not be in the set of voters.
     pub(super) fn own(&self) -> Voter {
         Voter { node: self.id.node, store: self.store() }
-    }
-
-    /// True if this node can ask the voter now. A peer with another store id is another voter.
-    pub(super) fn reaches(&self, peers: &Peers, voter: &Voter) -> bool {
-        let answers = |peer: &Peer| {
-            peer.store == Some(voter.store) && peer.established().is_some() && peer.liveness != Liveness::Down
-        };
-        *voter == self.own() || peers.get(&voter.node).is_some_and(answers)
-    }
-
-    /// The number of voters that this node can ask now, and the number of all voters.
-    pub(in crate::engine) fn voters_reached(&self, peers: &Peers) -> (usize, usize) {
-        let all = self.voters.as_ref().map(Voters::all).unwrap_or_default();
-        (all.iter().filter(|voter| self.reaches(peers, voter)).count(), all.len())
-    }
-
-    /// Returns an error if this node cannot ask a quorum now.
-    pub(in crate::engine) fn check_quorum(&self, peers: &Peers) -> Result<(), QuorumError> {
-        let voters = self.voters.as_ref().ok_or(QuorumError::NoVoters)?;
-        if voters.is_quorum(|voter| self.reaches(peers, voter)) {
-            return Ok(());
-        }
-        let (reached, of) = self.voters_reached(peers);
-        let has_lost_vote = voters.at(&self.id.node).next().is_some() && !voters.has(&self.own());
-        Err(if reached == 0 && has_lost_vote {
-            QuorumError::LostVote
-        } else {
-            QuorumError::NoQuorum { reached, voters: of }
-        })
     }
 
     /// The time when the consensus needs the next tick, in µs.

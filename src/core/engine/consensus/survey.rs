@@ -41,7 +41,7 @@ impl Consensus {
     pub(in crate::engine) fn begin_survey(&mut self, cx: &Context<'_>) -> QuorumRequestId {
         let id = self.next_ask();
         self.asked = id.0;
-        match self.check_quorum(cx.peers).and_then(|()| self.voters.clone().ok_or(QuorumError::NoVoters)) {
+        match self.electorate().check_quorum(cx.peers).and_then(|()| self.voters.clone().ok_or(QuorumError::NoVoters)) {
             Err(error) => self.end_survey(id, Err(error)),
             Ok(_) if self.surveys.len() >= SURVEYS_MAX => self.end_survey(id, Err(QuorumError::Busy)),
             Ok(voters) => {

@@ -137,7 +137,7 @@ impl Consensus {
         let Some(voters) = self.voters.as_ref().filter(|voters| voters.next.is_none() && voters.has(&own)) else {
             return;
         };
-        if !voters.set.iter().all(|voter| self.reaches(cx.peers, voter)) {
+        if !voters.set.iter().all(|voter| self.electorate().reaches(cx.peers, voter)) {
             return;
         }
         // Registers that were used in this epoch cannot be freed. If there are many of them, begin a new epoch.

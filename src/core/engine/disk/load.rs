@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::replay::{LoadedLog, Replay, SideRows};
 use super::salvage::Loss;
-use crate::clock::{ClusterId, Dot, HybridTime, Incarnation, ReplicaId, Slot};
-use crate::document::Document;
+use crate::clock::{ClusterId, Dot, HybridTime, Incarnation, NodeId, ReplicaId, Slot};
 use crate::document::batch::check_name;
 use crate::document::codec::{DecodeError, Reader, decode_serde};
 use crate::document::page::Page;
+use crate::document::{Document, DocumentView, builtin};
 use crate::engine::hooks::Hooks;
+use crate::engine::members::fence::{self, Fence, FenceState};
+use crate::engine::members::member::{self, Member};
 use crate::engine::rows::journal::PortableBatch;
 use crate::engine::rows::keys::{CLUSTER, HAS_DATA, POSITION, RESTORED, STOPPED, WROTE, read_batch_key};
 use crate::engine::rows::log::Header;
@@ -93,6 +95,39 @@ pub struct Loaded {
 }
 
 impl Loaded {
+    /// True if the store has had the whole state of its cluster at some time.
+    pub fn has_data(&self) -> bool {
+        // The row is missing in a new store.
+        self.data_flag.unwrap_or(false)
+    }
+
+    /// True if this node has left its cluster, according to its store. A member that has expired just returns.
+    pub fn has_left(&self, node: &NodeId) -> bool {
+        let document = self.state.document(&member::name(*node));
+        let schema = builtin(member::COLLECTION).cloned().unwrap_or_default();
+        let view = document.and_then(|document| DocumentView::of(document, &schema, &self.state.replica_table));
+        view.map(|view| Member::from_view(&view)).is_some_and(|member| member.left && !member.has_expired())
+    }
+
+    /// Returns a reason if this node must start with an empty store. This is necessary if a quorum discarded writes
+    /// that the node made in this store.
+    pub fn discarded(&self, node: &NodeId) -> Option<String> {
+        let schema = builtin(fence::COLLECTION).cloned().unwrap_or_default();
+        let prefix = format!("{}/", fence::COLLECTION);
+        let names = self.state.names_from(std::ops::Bound::Included(prefix.as_str())).map(|(name, _)| name);
+        let fences = names.take_while(|name| name.starts_with(&prefix)).filter_map(|name| {
+            fence::of_view(name, &DocumentView::of(self.state.document(name)?, &schema, &self.state.replica_table)?)
+        });
+        let mut discarded = fences.filter(|(replica, fence)| {
+            let seq = self.state.replica_table.slot(replica).map_or(0, |slot| self.state.clock.get(slot));
+            let is_own = replica.node == *node && self.wrote.contains(&replica.incarnation);
+            is_own && fence.state == FenceState::Discarded && fence.bars(seq)
+        });
+        discarded.next().map(|(_, Fence { replica, seq, by, .. })| {
+            format!("a quorum discarded the writes of replica {replica} after seq {seq} (by {by})")
+        })
+    }
+
     /// Decodes a row that is not part of the state.
     pub(super) fn side_row(&mut self, tree: Tree, key: Vec<u8>, value: Vec<u8>) -> Result<(), LoadError> {
         let invalid = |error| LoadError::of_row(tree, &key, error);

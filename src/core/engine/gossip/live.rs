@@ -12,7 +12,7 @@ use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OwnSlots, PeerSlot
 use crate::document::codec::DecodeError;
 use crate::engine::context::Context;
 use crate::engine::io::Signed;
-use crate::engine::members::fence::FenceState;
+use crate::engine::members::fence::{Fence, FenceState};
 use crate::engine::outgoing::send_live;
 use crate::engine::rows::journal::PortableBatch;
 use crate::engine::sync::Synchronizer;
@@ -65,10 +65,13 @@ impl Parked {
         Some(batch)
     }
 
-    /// Removes all batches of one replica.
-    pub(in crate::engine) fn forget(&mut self, slot: Slot) {
-        let keys: Vec<_> = self.batches.range((slot, 0)..=(slot, u64::MAX)).map(|(key, _)| *key).collect();
-        keys.into_iter().for_each(|key| drop(self.remove(key)));
+    /// Enforces a fence. If it discards the later writes of the replica, they no longer wait here.
+    pub(in crate::engine) fn on_fence(&mut self, replica: ReplicaId, fence: Fence, cx: &mut Context<'_>) {
+        let Some(slot) = cx.state.intern(replica) else { return };
+        if cx.fences.enforce(slot, fence, &cx.state.replica_table, cx.peers, cx.out, cx.now) {
+            let keys: Vec<_> = self.batches.range((slot, 0)..=(slot, u64::MAX)).map(|(key, _)| *key).collect();
+            keys.into_iter().for_each(|key| drop(self.remove(key)));
+        }
     }
 }
 

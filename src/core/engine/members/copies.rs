@@ -71,7 +71,7 @@ impl Membership {
     /// Asks the voters how many nodes have the ops in `clock`. [`Event::Reported`] follows each answer. Does nothing in
     /// a full mesh.
     pub fn ask_for_copies(&self, clock: &Clock, cx: &mut Context<'_>) {
-        let voters = cx.consensus.voters().filter(|_| self.tree.is_some()).map(Voters::nodes).unwrap_or_default();
+        let voters = cx.electorate.voters.filter(|_| self.tree.is_some()).map(Voters::nodes).unwrap_or_default();
         let linked: Vec<NodeId> = cx.peers.neighbours().filter(|node| voters.contains(node)).collect();
         linked.into_iter().for_each(|voter| cx.send(voter, &Message::CountCopies(clock.clone())));
     }

@@ -16,8 +16,8 @@ use super::member::{self, ABSENT_MS, Departure};
 use super::membership::Context;
 use super::{Membership, MembershipView};
 use crate::clock::NodeId;
-use crate::document::{Address, DocumentView, Edit, Write};
-use crate::engine::conflicts::Documents;
+use crate::document::{Address, Edit, Write};
+use crate::engine::schemas::Schemas;
 use crate::engine::vms::VmIndex;
 use crate::engine::{Mutant, Now};
 
@@ -83,7 +83,7 @@ impl MembershipView<'_> {
         if is_idle || !self.judges_absences() || !self.is_up_to_date(now) {
             return Vec::new();
         }
-        let voters = self.consensus.voters().map(|voters| voters.nodes()).unwrap_or_default();
+        let voters = self.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();
         let turn_ms = TURN_MS * voters.range(..self.own.id.node).count() as u64;
         let is_back = |node: &NodeId| self.voters_reach(node) == Some(true);
         let due = |(node, ms): (&NodeId, &u64)| {
@@ -101,19 +101,7 @@ impl MembershipView<'_> {
 
     fn judges_absences(&self) -> bool {
         let has_quorum = || self.has_quorum() || self.config.planted(Mutant::ExpiredByMinority);
-        self.consensus.votes_here() && self.is_member() && has_quorum()
-    }
-}
-
-impl Documents<'_> {
-    /// The names of the workers and the hosts on which a VM may run.
-    fn hosts_of_vms(&self, vms: &VmIndex) -> BTreeSet<String> {
-        let node_of = |worker: &str| {
-            let (document, schema) = (self.state.document(&format!("workers/{worker}"))?, self.schemas.of("workers").0);
-            let view = DocumentView::of_fields(document, schema, &self.state.replica_table, &|it| it == "automatic")?;
-            view.fields.get("automatic")?["node"].as_str().map(str::to_owned)
-        };
-        vms.workers().map(str::to_owned).chain(vms.workers().filter_map(node_of)).collect()
+        self.electorate.votes_here() && self.is_member() && has_quorum()
     }
 }
 
@@ -121,11 +109,11 @@ impl Documents<'_> {
 pub(in crate::engine) fn plan(
     due: &[(NodeId, Absence)],
     membership: MembershipView<'_>,
-    documents: Documents<'_>,
+    schemas: &Schemas,
     vms: &VmIndex,
 ) -> (Vec<(Address, Write)>, bool) {
     let any_expires = due.iter().any(|(_, absence)| *absence == Absence::Expired);
-    let hosts = if any_expires { documents.hosts_of_vms(vms) } else { BTreeSet::new() };
+    let hosts = if any_expires { vms.hosts(membership.state, schemas) } else { BTreeSet::new() };
     let (stays, written): (Vec<_>, Vec<_>) = due.iter().partition(|(node, absence)| {
         *absence == Absence::Expired && membership.members().get(node).is_some_and(|it| hosts.contains(&it.name))
     });

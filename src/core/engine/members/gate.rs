@@ -100,7 +100,7 @@ impl<'a> MembershipView<'a> {
 
     /// True if this node is a voter that knows all members, and waits for none of them.
     pub(in crate::engine) fn may_open_gate(&self, now: Now) -> bool {
-        let decides = self.consensus.votes_here() && self.has_quorum();
+        let decides = self.electorate.votes_here() && self.has_quorum();
         decides && self.gate_waits_for().next().is_none() && self.has_caught_up() && self.is_up_to_date(now)
     }
 

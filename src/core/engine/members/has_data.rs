@@ -5,7 +5,6 @@
 //! either, because a node stores the id before it catches up.
 
 use super::{Membership, MembershipView};
-use crate::engine::disk::load::Loaded;
 use crate::engine::rows::keys::HAS_DATA;
 use crate::engine::rows::persist::{Tree, WriteBatch};
 
@@ -18,16 +17,9 @@ pub(super) struct DataFlag {
 }
 
 impl DataFlag {
-    pub fn load(loaded: &Loaded) -> Self {
-        Self { is_set: loaded.has_data(), stored: loaded.data_flag }
-    }
-}
-
-impl Loaded {
-    /// Like [`MembershipView::has_data`], for a store.
-    pub fn has_data(&self) -> bool {
-        // The row is missing in a new store.
-        self.data_flag.unwrap_or(false)
+    /// The row is missing in a new store.
+    pub fn load(stored: Option<bool>) -> Self {
+        Self { is_set: stored.unwrap_or(false), stored }
     }
 }
 

@@ -95,9 +95,9 @@ impl Membership {
             let peer = cx.peers.get(node).filter(|peer| peer.liveness != Liveness::Down);
             peer.is_some_and(|peer| peer.established().is_some())
         };
-        let mut asked = cx.consensus.voters().map(Voters::nodes).unwrap_or_default();
+        let mut asked = cx.electorate.voters.map(Voters::nodes).unwrap_or_default();
         asked.retain(can_answer);
-        if asked.is_empty() && !cx.consensus.votes_here() {
+        if asked.is_empty() && !cx.electorate.votes_here() {
             asked.extend(cx.peers.neighbours().filter(can_answer));
         }
         asked.iter().for_each(|peer| cx.send(*peer, &Message::AskHostMetrics));

@@ -48,8 +48,8 @@ impl Membership {
             founding: if self.cluster.is_some() { Founding::Never } else { self.founding },
             name: cx.config.name.clone(),
             software: cx.config.software.clone(),
-            store: cx.consensus.store(),
-            evidence: cx.peers.get(&peer).and_then(|record| cx.consensus.evidence_of(&peer, record)),
+            store: *cx.electorate.store,
+            evidence: cx.peers.get(&peer).and_then(|record| cx.electorate.evidence_of(&peer, record)),
         };
         cx.send(peer, &Message::Hello(hello));
     }
@@ -144,7 +144,7 @@ impl Membership {
 
     /// Visits all members only if the members, the voters or their overviews have changed.
     fn update_unreachable(&mut self, cx: &mut Context<'_>) {
-        let basis = Some((cx.consensus.voters().map_or(0, |voters| voters.version), cx.consensus.votes_here()));
+        let basis = Some((cx.electorate.voters.map_or(0, |voters| voters.version), cx.electorate.votes_here()));
         let is_complete = std::mem::replace(&mut self.unreachable_for, basis) != basis;
         let changed = std::mem::take(&mut self.changed);
         if !is_complete && changed.is_empty() {
@@ -213,7 +213,7 @@ impl Membership {
         let (digests, report) = (cx.state.digests(), link.next_report(cx.durable));
         let times = Timestamps { sent_ms: cx.now.mono_ms(), echo_ms: link.echo_ms };
         let (has_data, standing, cannot_write) = (self.has_data(), self.standing, self.cannot_write);
-        let pulse = Pulse { beat, cannot_write, votes: cx.consensus.durable_votes() };
+        let pulse = Pulse { beat, cannot_write, votes: cx.electorate.durable_votes };
         link.probing.on_sent(beat, cx.now);
         cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse });
         if beat == Beat::Steady || self.prober.home == Some(peer) {

@@ -11,8 +11,7 @@ use super::gate::{self, Gate};
 use super::{Membership, MembershipView};
 use crate::clock::{Dot, HybridTime, NodeId, ReplicaId};
 use crate::document::view::DocumentView;
-use crate::document::{Address, AddressError, Document, Edit, builtin};
-use crate::engine::disk::load::Loaded;
+use crate::document::{Address, AddressError, Document, Edit};
 use crate::engine::paxos::StoreId;
 use crate::engine::{Config, Expiry, Liveness};
 use crate::history::audit::Anchor;
@@ -235,16 +234,6 @@ impl Member {
     }
 }
 
-impl Loaded {
-    /// True if this node has left its cluster, according to its store. A member that has expired just returns.
-    pub fn has_left(&self, node: &NodeId) -> bool {
-        let document = self.state.document(&format!("{COLLECTION}/{node}"));
-        let schema = builtin(COLLECTION).cloned().unwrap_or_default();
-        let view = document.and_then(|document| DocumentView::of(document, &schema, &self.state.replica_table));
-        view.map(|view| Member::from_view(&view)).is_some_and(|member| member.left && !member.has_expired())
-    }
-}
-
 impl<'a> MembershipView<'a> {
     /// The fields of this node's own member document. `anchor`: the last audit anchor that it has published.
     pub(in crate::engine) fn own_document(
@@ -260,7 +249,7 @@ impl<'a> MembershipView<'a> {
             ("api", json!(api)),
             ("software", json!(self.config.software)),
             ("replica", json!(self.own.id.to_string())),
-            ("acceptor", json!(self.consensus.store().to_string())),
+            ("acceptor", json!(self.electorate.store.to_string())),
         ]
         .map(|(field, value)| (field.to_owned(), value));
         let mut fields = Map::from_iter(fields);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::Electorate;
 use super::at_work::Shifts;
 use super::expiry::Absences;
 use super::freshness::Freshness;
@@ -15,13 +16,12 @@ use super::probes::Prober;
 use super::reach::Reach;
 use super::tree::Tree;
 use crate::clock::{Clock, ClusterId, NodeId};
-use crate::engine::consensus::Consensus;
 use crate::engine::keys::Identity;
 use crate::engine::message::{Founding, Message, Overview, Standing};
 use crate::engine::outbox::Outbox;
 use crate::engine::paxos::{LeaseState, QuorumError};
 use crate::engine::state::State;
-use crate::engine::{Config, Loaded, Now};
+use crate::engine::{Config, Now};
 
 /// The cluster of this node: its id, its members, and the links that this node needs.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ pub struct MembershipView<'a> {
     pub(in crate::engine) config: &'a Config,
     pub(in crate::engine) own: &'a Identity,
     pub(in crate::engine) state: &'a State,
-    pub(in crate::engine) consensus: &'a Consensus,
+    pub(in crate::engine) electorate: Electorate<'a>,
     pub(in crate::engine) durable: &'a Clock,
     pub(in crate::engine) peers: &'a Peers,
 }
@@ -78,7 +78,7 @@ pub(in crate::engine) struct Context<'a> {
     pub config: &'a Config,
     pub own: &'a Identity,
     pub state: &'a State,
-    pub consensus: &'a Consensus,
+    pub electorate: Electorate<'a>,
     /// The ops on this node's disk.
     pub durable: &'a Clock,
     pub peers: &'a mut Peers,
@@ -92,12 +92,13 @@ impl Context<'_> {
 }
 
 impl Membership {
-    pub fn load(loaded: &Loaded, now: Now) -> Self {
+    /// `cluster` and `has_data` are the rows of the store, if it has them.
+    pub fn load(cluster: Option<ClusterId>, has_data: Option<bool>, now: Now) -> Self {
         Self {
-            cluster: loaded.cluster,
-            is_cluster_durable: loaded.cluster.is_some(),
+            cluster,
+            is_cluster_durable: cluster.is_some(),
             founding: Founding::Never,
-            data: DataFlag::load(loaded),
+            data: DataFlag::load(has_data),
             has_synced: false,
             members: Members::default(),
             tree: None,
@@ -121,8 +122,8 @@ impl Membership {
     }
 
     pub(super) fn view<'a>(&'a self, cx: &'a Context<'_>) -> MembershipView<'a> {
-        let Context { config, own, state, consensus, durable, .. } = *cx;
-        MembershipView { membership: self, config, own, state, consensus, durable, peers: cx.peers }
+        let Context { config, own, state, electorate, durable, .. } = *cx;
+        MembershipView { membership: self, config, own, state, electorate, durable, peers: cx.peers }
     }
 
     pub fn members(&self) -> &Members {
@@ -169,18 +170,18 @@ impl<'a> MembershipView<'a> {
 
     /// Returns an error with the reason if this node cannot get a decision now.
     pub fn check_quorum(&self) -> Result<(), QuorumError> {
-        self.consensus.check_quorum(self.peers)
+        self.electorate.check_quorum(self.peers)
     }
 
     /// The number of voters that this node can ask now, and the number of all voters.
     pub fn voters_reached(&self) -> (usize, usize) {
-        self.consensus.voters_reached(self.peers)
+        self.electorate.voters_reached(self.peers)
     }
 
     /// The lease state of a held lock, from local knowledge. Only voters receive renewals.
     pub fn lease(&self, name: &str, now: Now) -> LeaseState {
-        match self.has_quorum() && self.consensus.is_voter(&self.own.id.node) {
-            true => self.consensus.watch().lease(name, now.mono_us),
+        match self.has_quorum() && self.electorate.votes_here() {
+            true => self.electorate.watch.lease(name, now.mono_us),
             false => LeaseState::Unknown,
         }
     }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `membership` | the state of this folder, and [`MembershipView`], which answers questions about it |
 //! | [`member`] | the documents that describe members |
+//! | `electorate` | the voters, and whether this node reaches a quorum |
 //! | [`gate`] | whether the cluster may use the features of this version |
 //! | [`inquiry`] | whether the gate of a peer of version 0.3 is open |
 //! | [`peer`], [`link`] | the state of one peer; hello, heartbeats and reports on its link |
@@ -26,6 +27,7 @@ mod at_work;
 mod copies;
 pub mod departed;
 pub mod detector;
+mod electorate;
 pub mod eviction;
 pub mod expiry;
 pub mod fence;
@@ -53,5 +55,6 @@ mod tests;
 mod topology;
 pub(crate) mod tree;
 
+pub(in crate::engine) use electorate::Electorate;
 pub(in crate::engine) use membership::Membership;
 pub use membership::MembershipView;

@@ -62,7 +62,7 @@ impl<'a> MembershipView<'a> {
 
     /// True if this node is a voter, or has the overview of one.
     pub(super) fn hears_voter(&self) -> bool {
-        self.consensus.votes_here() || !self.membership.overviews.received.is_empty()
+        self.electorate.votes_here() || !self.membership.overviews.received.is_empty()
     }
 
     /// True if any voter counts the member as away.
@@ -77,7 +77,7 @@ impl<'a> MembershipView<'a> {
             .members
             .get(node)
             .filter(|member| !member.left && !self.config.planted(Mutant::UnlinkedIsDown))?;
-        let own = self.consensus.votes_here().then(|| self.link_liveness(node) != Liveness::Down);
+        let own = self.electorate.votes_here().then(|| self.link_liveness(node) != Liveness::Down);
         let received = &self.membership.overviews.received;
         let is_reached = own == Some(true) || received.values().any(|overview| overview.reached.contains(node));
         (own.is_some() || !received.is_empty()).then_some(is_reached)
@@ -128,7 +128,7 @@ impl Membership {
     /// A member is away if it is off or cut off, but also if its disk hangs. So the test is its progress, not its link.
     fn update_away(&mut self, cx: &Context<'_>) {
         // A voter without a quorum may be the one that is away.
-        if !cx.consensus.votes_here() || !self.view(cx).has_quorum() {
+        if !cx.electorate.votes_here() || !self.view(cx).has_quorum() {
             self.overviews.deadlines.clear();
             return self.overviews.own.away.clear();
         }
@@ -154,7 +154,7 @@ impl Membership {
 
     /// If this node is a voter, sends its overview to the peers that lack it.
     pub fn send_overview(&mut self, cx: &mut Context<'_>) {
-        if !cx.consensus.votes_here() {
+        if !cx.electorate.votes_here() {
             self.overviews.own.reached = Arc::default();
             return cx.peers.iter_mut().flat_map(|(_, peer)| &mut peer.link).for_each(|link| link.has_overview = false);
         }
@@ -185,7 +185,7 @@ impl Membership {
             let peer = cx.peers.get(&node).filter(|peer| peer.liveness != Liveness::Down)?;
             Some((node, peer.established()?.overview.clone()?))
         };
-        let voters = cx.consensus.voters().map(Voters::nodes).unwrap_or_default();
+        let voters = cx.electorate.voters.map(Voters::nodes).unwrap_or_default();
         let received: BTreeMap<_, _> = voters.into_iter().filter_map(of).collect();
         let before = self.overviews.received.values().map(|overview| (&overview.reached, &overview.unwritable));
         self.tree_due |= !before.eq(received.values().map(|overview| (&overview.reached, &overview.unwritable)));

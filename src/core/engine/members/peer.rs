@@ -62,6 +62,11 @@ impl Peers {
         self.get_mut(id)?.link.as_mut()
     }
 
+    /// `None` if this link is closed, or has carried a malformed message.
+    pub(in crate::engine) fn wire(&mut self, peer: &NodeId, link: LinkId) -> Option<&mut Wire> {
+        self.link_mut(peer).filter(|open| open.id == link && !open.wire.is_broken).map(|open| &mut open.wire)
+    }
+
     /// Does nothing without a link.
     pub(in crate::engine) fn send(
         &mut self,
@@ -346,6 +351,19 @@ impl Link {
             lagging: false,
             is_held_back: false,
             backlog_until_ms: 0,
+        }
+    }
+
+    /// Until the link is established, it carries only the messages that establish it.
+    pub(in crate::engine) fn send(
+        &mut self,
+        peer: NodeId,
+        message: &Message<'_>,
+        table: &ReplicaTable,
+        out: &mut Outbox,
+    ) {
+        if self.established || matches!(message, Message::Hello(_) | Message::Refuse(_) | Message::Base(_)) {
+            self.wire.send((peer, self.id), message, table, out);
         }
     }
 

@@ -174,8 +174,8 @@ impl Membership {
 
     /// The kind of this node's next heartbeat to a peer. `quiet` is the kind for a quiet link.
     pub fn beat_for(&self, peer: &NodeId, quiet: Beat, cx: &Context<'_>) -> Beat {
-        let votes = || cx.consensus.voters().is_some_and(|voters| voters.at(peer).next().is_some());
-        if self.is_all_steady(cx) || cx.consensus.votes_here() && votes() { Beat::Steady } else { quiet }
+        let votes = || cx.electorate.voters.is_some_and(|voters| voters.at(peer).next().is_some());
+        if self.is_all_steady(cx) || cx.electorate.votes_here() && votes() { Beat::Steady } else { quiet }
     }
 
     /// A node without the data learns from heartbeats who has it.
@@ -191,8 +191,8 @@ impl Membership {
         let has_news = std::mem::replace(&mut self.prober.announced, facts) != facts;
         let usual_ms = self.prober.usual_ms();
         let is_sweep = self.take_sweep(now_ms);
-        let all_voters = cx.consensus.voters().map(Voters::nodes).unwrap_or_default();
-        let (is_all_steady, is_voter) = (self.is_all_steady(cx), cx.consensus.votes_here());
+        let all_voters = cx.electorate.voters.map(Voters::nodes).unwrap_or_default();
+        let (is_all_steady, is_voter) = (self.is_all_steady(cx), cx.electorate.votes_here());
         let is_steady = |id: &NodeId| is_all_steady || is_voter && all_voters.contains(id);
         let live = |id: &NodeId| cx.peers.get(id).filter(|peer| peer.liveness == Liveness::Alive)?.established();
         let homes = all_voters.iter().filter(|_| !is_voter).filter_map(|id| Some((live(id)?, *id)));
@@ -273,7 +273,7 @@ impl Membership {
         let Some(link) = cx.peers.established(&peer) else { return };
         self.prober.is_sweep_due |= !cx.config.planted(Mutant::NeverSwept);
         // Only a voter reaches the peers of the member in other groups.
-        if (!link.probing.is_doubted || cx.consensus.votes_here()) && !cx.config.planted(Mutant::DoubtKept) {
+        if (!link.probing.is_doubted || cx.electorate.votes_here()) && !cx.config.planted(Mutant::DoubtKept) {
             self.prober.doubts.insert(peer);
         }
     }

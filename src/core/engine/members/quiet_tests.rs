@@ -6,6 +6,7 @@ use serde_json::json;
 
 use crate::clock::{Clock, HybridTime};
 use crate::engine::message::Message;
+use crate::engine::partition::observations;
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{Limits, Liveness};
 
@@ -58,7 +59,7 @@ fn all_notice_a_pause_and_nobody_reports_it() {
     let mut world = TestCluster::new(12);
     world.run(10_000);
     let (paused, written) =
-        (members(&world)[0], |world: &TestCluster| world.replica(0).documents().observations().len());
+        (members(&world)[0], |world: &TestCluster| observations(world.replica(0).documents()).len());
     run(&mut world, 6_500, Some(paused));
     let others = (0..12).filter(|node| *node != paused);
     assert!(others.into_iter().all(|node| world.replica(node).membership().unreachable() == [world.id(paused)]));
@@ -79,7 +80,7 @@ fn a_member_that_was_frozen_for_long_reports_its_side() {
     world.partition(&[frozen], &Vec::from_iter(0..8));
     world.heal();
     world.run(10_000);
-    let mut reports = world.replica(0).documents().observations().into_iter().map(|(_, report)| report);
+    let mut reports = observations(world.replica(0).documents()).into_iter().map(|(_, report)| report);
     let own = reports.find(|report| report.observer == world.id(frozen).to_string()).unwrap();
     assert!(own.lost.len() == 7 && own.from_ms <= from_ms, "{own:?}");
 }

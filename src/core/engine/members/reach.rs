@@ -40,7 +40,7 @@ impl Membership {
 
     /// Collects the reports of the neighbours, and sends the own reports that have changed.
     pub(super) fn exchange_reach(&mut self, cx: &mut Context<'_>) {
-        let has_voters = self.tree.is_some() && cx.consensus.voters().is_some();
+        let has_voters = self.tree.is_some() && cx.electorate.voters.is_some();
         let hears_voter = has_voters && self.view(cx).hears_voter();
         self.reach.has_heard_voter |= hears_voter;
         let tree = self.tree.as_ref().filter(|_| has_voters && !hears_voter);

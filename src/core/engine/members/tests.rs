@@ -75,7 +75,10 @@ fn a_new_voter_is_alive_while_its_links_open_and_down_if_they_never_do() {
 #[test]
 fn a_lost_member_stays_down_if_a_voter_does_not_know_it() {
     let (mut world, a, b) = large();
-    let voter = cut_off(&mut world, b).into_iter().find(|node| world.replica(*node).ballots().votes_here()).unwrap();
+    let voter = cut_off(&mut world, b)
+        .into_iter()
+        .find(|node| world.replica(*node).ballots().electorate().votes_here())
+        .unwrap();
     world.run(4_000);
     // A voter on a new host is in this state until it has caught up. So is one that learns of an eviction first.
     let lost = world.id(b);
@@ -91,7 +94,8 @@ fn a_lost_member_stays_down_if_a_voter_does_not_know_it() {
 #[test]
 fn a_side_without_a_voter_knows_exactly_its_members() {
     let (mut world, ..) = large();
-    let (voters, mut side): (Vec<_>, Vec<_>) = (0..NODES).partition(|node| world.replica(*node).ballots().votes_here());
+    let (voters, mut side): (Vec<_>, Vec<_>) =
+        (0..NODES).partition(|node| world.replica(*node).ballots().electorate().votes_here());
     world.partition(&voters, &side);
     // Each round loses one more member, so the gateways change too.
     while side.len() > 1 {
@@ -144,7 +148,10 @@ fn only_the_clean_up_clock_skips_a_member_that_is_away() {
 #[test]
 fn a_voter_that_restarts_learns_who_is_away() {
     let (mut world, _, b) = large();
-    let voter = cut_off(&mut world, b).into_iter().find(|node| world.replica(*node).ballots().votes_here()).unwrap();
+    let voter = cut_off(&mut world, b)
+        .into_iter()
+        .find(|node| world.replica(*node).ballots().electorate().votes_here())
+        .unwrap();
     world.run(AWAY_MS + 10_000);
     world.restart(voter, None);
     world.settle();
@@ -155,7 +162,9 @@ fn a_voter_that_restarts_learns_who_is_away() {
 fn the_past_waits_only_for_the_member_that_is_off() {
     let (mut world, a, b) = large();
     let before = HybridTime::from_ms(world.now.wall_ms - 6_000);
-    let off = (0..NODES).find(|node| ![a, b].contains(node) && !world.replica(*node).ballots().votes_here()).unwrap();
+    let off = (0..NODES)
+        .find(|node| ![a, b].contains(node) && !world.replica(*node).ballots().electorate().votes_here())
+        .unwrap();
     cut_off(&mut world, off);
     let after = HybridTime::from_ms(world.now.wall_ms + 1_000);
     world.run(15_000);

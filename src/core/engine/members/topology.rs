@@ -26,7 +26,7 @@ impl<'a> MembershipView<'a> {
 
     /// True if this member is one of the [`Self::wanted_links`].
     pub fn wants_link(&self, member: &NodeId) -> bool {
-        let is_voter = || self.consensus.voters().is_some_and(|voters| voters.at(member).next().is_some());
+        let is_voter = || self.electorate.voters.is_some_and(|voters| voters.at(member).next().is_some());
         self.membership.tree.as_ref().is_none_or(|tree| tree.is_neighbour(member) || is_voter())
     }
 
@@ -47,7 +47,7 @@ impl<'a> MembershipView<'a> {
     /// The neighbours in the tree, and the voters. The voters are needed because this node asks each voter directly for
     /// decisions.
     fn needed(&self, tree: &Tree) -> BTreeSet<NodeId> {
-        let voters = self.consensus.voters().map(|voters| voters.all()).unwrap_or_default();
+        let voters = self.electorate.voters.map(|voters| voters.all()).unwrap_or_default();
         let voters =
             voters.into_iter().map(|voter| voter.node).filter(|node| *node != self.own.id.node && tree.knows(node));
         tree.neighbours().into_iter().chain(voters).collect()
@@ -120,7 +120,7 @@ impl Membership {
     pub(super) fn close_spare_links(&self, cx: &mut Context<'_>) {
         let Some(tree) = &self.tree else { return };
         // A voter keeps its links, because any node may send it a request.
-        if cx.consensus.is_voter(&cx.own.id.node) {
+        if cx.electorate.votes_here() {
             return;
         }
         let linked = cx.peers.iter().filter_map(|(id, peer)| Some((*id, peer.established()?)));

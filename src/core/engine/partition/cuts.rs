@@ -13,6 +13,7 @@ use crate::conflict::Conflict;
 use crate::engine::Now;
 use crate::engine::conflicts::{Documents, Finding};
 use crate::engine::members::MembershipView;
+use crate::engine::paxos::Acceptor;
 use crate::engine::state::Walk;
 use crate::engine::work::{Budget, count_visits};
 
@@ -54,6 +55,7 @@ pub(in crate::engine) struct Context<'a> {
     pub now: Now,
     pub documents: Documents<'a>,
     pub membership: MembershipView<'a>,
+    pub acceptor: &'a Acceptor,
 }
 
 /// A conflict, as it was when this node found it.

@@ -174,6 +174,6 @@ pub(super) fn is_cut_off(node: &NodeId, cx: &Context<'_>) -> bool {
 
 /// The tokens of all locks that this voter knows.
 pub(super) fn lock_tokens(cx: &Context<'_>) -> BTreeMap<Arc<str>, u64> {
-    let tokens = cx.membership.consensus.acceptor().guards().map(|(name, guard)| (name, guard.lock.token));
+    let tokens = cx.acceptor.guards().map(|(name, guard)| (name, guard.lock.token));
     tokens.filter(|(_, token)| *token > 0).take(TOKENS_MAX).collect()
 }

@@ -28,6 +28,7 @@ pub(super) use cuts::Context;
 pub use cuts::Cuts;
 pub use observation::{ConflictRef, Lost, Moved, Observation};
 pub(super) use report::documents_of_report;
+pub use report::observations;
 
 /// The collection of observations.
 pub const COLLECTION: &str = "partitions";

@@ -140,7 +140,7 @@ impl Cuts {
     /// Returns true if this node and the members that it could reach were a quorum.
     fn had_quorum(&self, cx: &Context<'_>) -> bool {
         let reached = |node: &NodeId| *node == cx.membership.own.id.node || !self.is_apart(node);
-        cx.membership.consensus.voters().is_some_and(|voters| voters.is_quorum(|voter| reached(&voter.node)))
+        cx.membership.electorate.voters.is_some_and(|voters| voters.is_quorum(|voter| reached(&voter.node)))
     }
 
     fn locks_moved(&self, cx: &Context<'_>) -> Vec<Moved> {
@@ -166,15 +166,13 @@ impl Cuts {
     }
 }
 
-impl Documents<'_> {
-    /// The reports of all nodes, by their ids.
-    pub fn observations(&self) -> Vec<(String, Observation)> {
-        let report = |(name, document): (&Arc<str>, &Document)| {
-            let view = self.show(name, document).filter(|view| view.fields.contains_key(FIELD))?;
-            Some((name[COLLECTION.len() + 1..].to_owned(), Observation::of(&view.fields)?))
-        };
-        self.state.visible_in(COLLECTION).filter_map(report).collect()
-    }
+/// The reports of all nodes, by their ids.
+pub fn observations(documents: Documents<'_>) -> Vec<(String, Observation)> {
+    let report = |(name, document): (&Arc<str>, &Document)| {
+        let view = documents.show(name, document).filter(|view| view.fields.contains_key(FIELD))?;
+        Some((name[COLLECTION.len() + 1..].to_owned(), Observation::of(&view.fields)?))
+    };
+    documents.state.visible_in(COLLECTION).filter_map(report).collect()
 }
 
 /// The documents that the report changes.

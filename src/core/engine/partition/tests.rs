@@ -8,7 +8,7 @@ use crate::clock::NodeId;
 use crate::engine::test_cluster::TestCluster;
 
 fn observations(world: &TestCluster, node: usize) -> Vec<Observation> {
-    world.replica(node).documents().observations().into_iter().map(|(_, report)| report).collect()
+    super::observations(world.replica(node).documents()).into_iter().map(|(_, report)| report).collect()
 }
 
 /// The last observation that a node wrote itself.

@@ -7,8 +7,7 @@ use crate::engine::conflicts::escalation;
 use crate::engine::conflicts::vote::nominee;
 use crate::engine::consensus::publish::unpublished;
 use crate::engine::consensus::{self, Action, Consensus};
-use crate::engine::members::fence::{self, Fences};
-use crate::engine::members::member;
+use crate::engine::members::{fence, member};
 use crate::engine::message::Message;
 use crate::engine::paxos::lock::LockChange;
 use crate::engine::paxos::request::GUARD;
@@ -134,7 +133,7 @@ impl Replica {
         if address.collection() == fence::COLLECTION
             && let Some((replica, fence)) = fence::of_decided(name, fields)
         {
-            Fences::enforce(replica, fence, &mut self.parked, cx);
+            self.parked.on_fence(replica, fence, cx);
         }
         let mut planned = Vec::from_iter(unpublished(name, fields, cx.state).into_iter().map(|op| (&address, op)));
         let (Some((_, first)), Some(document)) = (planned.first_mut(), cx.state.document(name)) else { return };

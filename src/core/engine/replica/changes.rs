@@ -6,14 +6,13 @@ use super::lend;
 use crate::clock::NodeId;
 use crate::document::DocumentView;
 use crate::document::address::split_name;
-use crate::engine::conflicts::{Conflicts, Documents};
+use crate::engine::conflicts::{self, Conflicts, Documents};
 use crate::engine::indexes::Indexes;
-use crate::engine::members::fence::Fences;
-use crate::engine::members::member::Member;
-use crate::engine::members::{fence, member};
-use crate::engine::schemas::{ADVISOR, ADVISOR_MODEL, POLICIES, Schemas, ToCheck};
+use crate::engine::members::fence;
+use crate::engine::members::member::{self, Member};
+use crate::engine::schemas::{self, ADVISOR, ADVISOR_MODEL, POLICIES, Schemas, ToCheck};
 use crate::engine::vms::{self, VmIndex};
-use crate::engine::{Event, Now, Replica, conflicts, schemas};
+use crate::engine::{Event, Now, Replica};
 
 impl Replica {
     /// Reads documents as clients see them.
@@ -99,7 +98,7 @@ impl Replica {
             }
             Some((fence::COLLECTION, _)) => {
                 if let Some((replica, fence)) = self.view(name).and_then(|view| fence::of_view(name, &view)) {
-                    Fences::enforce(replica, fence, &mut self.parked, &mut lend!(ops, self, now));
+                    self.parked.on_fence(replica, fence, &mut lend!(ops, self, now));
                 }
                 ToCheck::Nothing
             }
@@ -127,7 +126,7 @@ impl Replica {
     fn reread_member(&mut self, node: NodeId, name: &str, now: Now) {
         let member = self.view(name).map(|view| Member::from_view(&view));
         let before = self.membership.members().get(&node);
-        let is_voter = self.consensus.votes_here();
+        let is_voter = self.consensus.electorate().votes_here();
         self.audit.record_member(&node, before, member.as_ref(), is_voter, &mut lend!(audit, self, now));
         self.membership.set_member(node, member, self.state.document(name), &self.own.id.node, &self.config);
         self.audit.hold_anchor(&node, &mut lend!(audit, self, now));

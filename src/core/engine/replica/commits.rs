@@ -67,11 +67,11 @@ impl Replica {
         let (cluster, votes) = (self.membership.chosen_cluster().is_some(), self.consensus.written_votes());
         let waiting = Waiting { cluster, audit: self.audit.head(), answers, votes };
         let (membership, config, own) = (&self.membership, &self.config, &self.own);
-        let (consensus, peers) = (&self.consensus, &self.peers);
+        let (electorate, peers) = (self.consensus.electorate(), &self.peers);
         let stable = |durable: &Clock, state: &State| {
-            MembershipView { membership, config, own, state, consensus, durable, peers }.stable()
+            MembershipView { membership, config, own, state, electorate, durable, peers }.stable()
         };
-        let info = FlushInfo { stable: &stable, acceptor: consensus.store() };
+        let info = FlushInfo { stable: &stable, acceptor: *electorate.store };
         self.disk.start_commit(rows, waiting, &info, &mut lend!(disk, self, now));
     }
 

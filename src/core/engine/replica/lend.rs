@@ -19,7 +19,7 @@ macro_rules! lend {
             config: &$r.config,
             own: &$r.own,
             state: &$r.state,
-            consensus: &$r.consensus,
+            electorate: $r.consensus.electorate(),
             durable: $r.disk.durable(),
             peers: &$r.peers,
         }
@@ -36,7 +36,7 @@ macro_rules! lend {
         $crate::engine::wire::base::Context {
             config: &$r.config,
             state: &$r.state,
-            members: $r.membership.members(),
+            active_rows: $r.membership.members().active_rows(),
             durable: $r.disk.durable(),
             freed: $r.consensus.freed_clock(),
         }
@@ -63,7 +63,7 @@ macro_rules! lend {
             config: &$r.config,
             own: &$r.own,
             state: &$r.state,
-            consensus: &$r.consensus,
+            electorate: $r.consensus.electorate(),
             durable: $r.disk.durable(),
             peers: &mut $r.peers,
             out: &mut $r.out,
@@ -102,6 +102,7 @@ macro_rules! lend {
             now: $now,
             documents: lend!(documents, $r),
             membership: lend!(membership, $r),
+            acceptor: $r.consensus.acceptor(),
         }
     };
     (disk, $r:ident, $now:expr) => {

@@ -233,7 +233,13 @@ impl Replica {
             }
             Message::ClockReport(report) => {
                 let durable = self.disk.durable();
-                self.clock_reports.on_report(peer, report, &self.consensus, durable, &mut lend!(ops, self, now));
+                self.clock_reports.on_report(
+                    peer,
+                    report,
+                    self.consensus.electorate(),
+                    durable,
+                    &mut lend!(ops, self, now),
+                );
             }
             Message::Reach(members) => self.membership.on_reach(peer, members, &mut lend!(members, self, now)),
             Message::Overview(overview) => {
@@ -330,7 +336,7 @@ impl Replica {
         let due = self.membership.due_heartbeats(voters, &mut lend!(members, self, now));
         self.send_heartbeats(&due, Beat::Probe, now);
         self.membership.report_losses(&mut lend!(members, self, now));
-        self.clock_reports.answer_requests(&self.consensus, &mut lend!(ops, self, now));
+        self.clock_reports.answer_requests(self.consensus.electorate(), &mut lend!(ops, self, now));
         self.forget_strangers(STRANGER_MS, now);
         self.membership.send_overview(&mut lend!(members, self, now));
         self.membership.finish_waking(&mut lend!(members, self, now));
@@ -354,7 +360,7 @@ impl Replica {
             let cx = &mut lend!(members, self, now);
             let beat = self.membership.beat_for(peer, quiet, cx);
             self.membership.send_heartbeat(*peer, beat, voters, cx);
-            self.clock_reports.send_if_due(*peer, beat, &self.consensus, &mut lend!(ops, self, now));
+            self.clock_reports.send_if_due(*peer, beat, self.consensus.electorate(), &mut lend!(ops, self, now));
         }
     }
 

@@ -105,7 +105,7 @@ pub struct Replica {
 impl Replica {
     /// Starts a new incarnation from the contents of a store. `keys`: the keys of the node that owns the store.
     pub fn new(config: Config, keys: Arc<dyn Keys>, loaded: Loaded, now: Now) -> Self {
-        let membership = Membership::load(&loaded, now);
+        let membership = Membership::load(loaded.cluster, loaded.data_flag, now);
         let Loaded { mut state, log, salvaged, ledger, audit, ballots, quarantine, wrote, stopped, loss, .. } = loaded;
         let id = ReplicaId { node: keys.node(), incarnation: config.incarnation };
         let disk = Persistence::new(&mut state, log, id.node, &config.limits);

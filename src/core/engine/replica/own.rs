@@ -108,7 +108,7 @@ impl Replica {
             }
             OwnWrite::Gate(level) => _ = write(self, edit_self(gate::opening(*level))),
             OwnWrite::Absences(due) => {
-                let (writes, any_stays) = expiry::plan(due, self.membership(), self.documents(), &self.vms);
+                let (writes, any_stays) = expiry::plan(due, self.membership(), &self.schemas, &self.vms);
                 if !write(self, writes) || any_stays {
                     self.membership.delay_absences(now);
                 }

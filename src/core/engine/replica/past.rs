@@ -39,7 +39,7 @@ impl Replica {
         let _ = self.hybrid.observe(at, now.wall_ms);
         self.out.commit.hurry();
         let neighbours = Vec::from_iter(self.peers.neighbours());
-        self.clock_reports.ask(&neighbours, &self.consensus, &mut lend!(ops, self, now));
+        self.clock_reports.ask(&neighbours, self.consensus.electorate(), &mut lend!(ops, self, now));
         self.settle(now);
     }
 

@@ -37,39 +37,17 @@ pub struct Restoring {
     now: Now,
 }
 
-impl Checkpoint {
-    /// Turns the saved state into the contents that a restore writes.
-    pub fn into_contents(self) -> Contents {
-        let config = Config::detached(self.header.node.clone(), Incarnation([0; 16]));
-        let now = Now { wall_ms: self.header.at_ms, mono_us: 0 };
-        Contents(self.into_replica(config, Arc::new(Ed25519::from_seed(&[0; 32])), now))
-    }
-
-    /// Creates the cluster `config.found` on an empty store. This node is its only member and its only voter.
-    pub fn restore(mut self, config: Config, keys: Arc<dyn Keys>, now: Now) -> Result<Restoring, WriteError> {
-        let header = self.header.clone();
-        self.state.mark_all_dirty();
-        let mut replica = self.into_replica(config, keys, now);
-        let voters = replica.drive(now, |consensus, cx| consensus.restore_voters(header.token_max, header.at_ms, cx));
-        replica.audit.record_restore(&header, &voters, &mut lend!(audit, replica, now));
-        let lost: Vec<NodeId> = replica.members().present().filter(|node| *node != replica.id().node).collect();
-        for node in lost {
-            replica.write(&[(member::address(node)?, Write::Edits(vec![departure()]))], Awaited::Here, now)?;
+fn replica_of(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>, now: Now) -> Replica {
+    let loaded =
+        Loaded { state: checkpoint.state, log: LoadedLog::restoring(&checkpoint.header.id), ..Loaded::default() };
+    let mut replica = Replica::new(config, keys, loaded, now);
+    for (register, accepted) in checkpoint.registers.iter() {
+        if let Some((name, fields)) = newer_fields(&replica, register, accepted) {
+            replica.publish(name, &fields, now);
         }
-        Ok(Restoring { replica, now })
     }
-
-    fn into_replica(self, config: Config, keys: Arc<dyn Keys>, now: Now) -> Replica {
-        let loaded = Loaded { state: self.state, log: LoadedLog::restoring(&self.header.id), ..Loaded::default() };
-        let mut replica = Replica::new(config, keys, loaded, now);
-        for (register, accepted) in self.registers.iter() {
-            if let Some((name, fields)) = newer_fields(&replica, register, accepted) {
-                replica.publish(name, &fields, now);
-            }
-        }
-        replica.settle(now);
-        replica
-    }
+    replica.settle(now);
+    replica
 }
 
 /// The decided fields of a register, unless the document has a decision that the register lacks. Such a register is
@@ -82,6 +60,13 @@ fn newer_fields<'a>(replica: &Replica, register: &'a str, accepted: &Accepted) -
 }
 
 impl Contents {
+    /// Turns the saved state into the contents that a restore writes.
+    pub fn of(checkpoint: Checkpoint) -> Self {
+        let config = Config::detached(checkpoint.header.node.clone(), Incarnation([0; 16]));
+        let now = Now { wall_ms: checkpoint.header.at_ms, mono_us: 0 };
+        Contents(replica_of(checkpoint, config, Arc::new(Ed25519::from_seed(&[0; 32])), now))
+    }
+
     /// The visible documents whose names start with `prefix`, in order of names.
     pub fn documents<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (String, Map<String, Json>)> + 'a {
         let from = self.0.state.names_from(Bound::Included(prefix));
@@ -96,6 +81,20 @@ impl Contents {
 }
 
 impl Restoring {
+    /// Creates the cluster `config.found` on an empty store. This node is its only member and its only voter.
+    pub fn new(mut checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>, now: Now) -> Result<Self, WriteError> {
+        let header = checkpoint.header.clone();
+        checkpoint.state.mark_all_dirty();
+        let mut replica = replica_of(checkpoint, config, keys, now);
+        let voters = replica.drive(now, |consensus, cx| consensus.restore_voters(header.token_max, header.at_ms, cx));
+        replica.audit.record_restore(&header, &voters, &mut lend!(audit, replica, now));
+        let lost: Vec<NodeId> = replica.members().present().filter(|node| *node != replica.id().node).collect();
+        for node in lost {
+            replica.write(&[(member::address(node)?, Write::Edits(vec![departure()]))], Awaited::Here, now)?;
+        }
+        Ok(Restoring { replica, now })
+    }
+
     /// Replaces the fields of each document of a collection with the result of `adjust`. This also changes decided
     /// fields. It needs no ballot, because no other node exists yet.
     pub fn adjust(&mut self, collection: &str, adjust: impl Fn(Map<String, Json>) -> Map<String, Json>) {

@@ -7,7 +7,7 @@ use crate::document::cell::is_removed_shares;
 use crate::document::draft::Drafts;
 use crate::document::expiry::{MARK_KEY, plan_cleanup, plan_mark};
 use crate::document::{Address, CellRef, Document, PlannedOp, Write};
-use crate::engine::write::{Planned, WriteError, WriteSnapshot, Written};
+use crate::engine::write::{Planned, WriteError, WriteSnapshot, Written, check_fences};
 use crate::engine::{Awaited, Now, Replica};
 
 impl Replica {
@@ -30,7 +30,7 @@ impl Replica {
         self.commit_all(writes, planned, awaited, now)
     }
 
-    /// Applies writes that were planned on a [`WriteSnapshot`]. Call this only if [`Planned::is_current`] is true.
+    /// Applies writes that were planned on a [`WriteSnapshot`]. Call this only if [`Replica::is_current`] is true.
     pub fn write_planned(
         &mut self,
         writes: &[(Address, Write)],
@@ -68,9 +68,19 @@ impl Replica {
         Ok(Written { seq: Some(seq) })
     }
 
+    /// Fails if a quorum has fenced this node, so that it cannot write.
+    pub fn check_unfenced(&self) -> Result<(), WriteError> {
+        check_fences(1, &self.fences, &self.state)
+    }
+
+    /// True if the ops can be applied as planned, because their documents, schemas and policies have not changed.
+    pub fn is_current(&self, planned: &Planned) -> bool {
+        planned.is_current(&self.state, &self.schemas)
+    }
+
     /// Copies the documents at these addresses, so that writes can be planned on the copies.
     pub fn write_snapshot<'a>(&self, addresses: impl Iterator<Item = &'a Address>) -> WriteSnapshot {
-        self.writes.snapshot(addresses, self.own.slot, self.documents(), &self.membership)
+        self.writes.snapshot(addresses, self.own.slot, &self.config, &self.state, &self.schemas, &self.membership)
     }
 
     /// Returns a stamp that separates the earlier writes of this node from its later writes.

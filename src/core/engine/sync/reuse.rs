@@ -93,30 +93,28 @@ impl Kept {
     }
 }
 
-impl State {
-    /// The hash of a cell in one session. An entry that `asked` covers travels as a dot, so only its dot counts.
-    pub(super) fn cell_item<'a>(
-        &self,
-        (session, asked): (u64, &Clock),
-        document: &str,
-        key: &[u8],
-        entries: impl Iterator<Item = EntryRef<'a>>,
-    ) -> u64 {
-        let cell_hash = fingerprint::cell_hash(fingerprint::document_hash(document), key);
-        let hashes = entries.map(|entry| {
-            let is_known = asked.covers(entry.dot);
-            let entry = if is_known { EntryRef { at: HybridTime(0), value: None, ..entry } } else { entry };
-            self.entry_hash(&entry, cell_hash).wrapping_add(u128::from(entry.value.is_none()))
-        });
-        // The order of the entries depends on the slots of a node. A sum does not.
-        let sum = hashes.fold(0, u128::wrapping_add);
-        let sum = if self.hooks.planted(Mutant::KeptByName) { u128::from(cell_hash) } else { sum };
-        xxh3_64_with_seed(&sum.to_le_bytes(), session)
-    }
+/// The hash of a cell in one session. An entry that `asked` covers travels as a dot, so only its dot counts.
+pub(super) fn cell_item<'a>(
+    state: &State,
+    (session, asked): (u64, &Clock),
+    document: &str,
+    key: &[u8],
+    entries: impl Iterator<Item = EntryRef<'a>>,
+) -> u64 {
+    let cell_hash = fingerprint::cell_hash(fingerprint::document_hash(document), key);
+    let hashes = entries.map(|entry| {
+        let is_known = asked.covers(entry.dot);
+        let entry = if is_known { EntryRef { at: HybridTime(0), value: None, ..entry } } else { entry };
+        state.entry_hash(&entry, cell_hash).wrapping_add(u128::from(entry.value.is_none()))
+    });
+    // The order of the entries depends on the slots of a node. A sum does not.
+    let sum = hashes.fold(0, u128::wrapping_add);
+    let sum = if state.hooks.planted(Mutant::KeptByName) { u128::from(cell_hash) } else { sum };
+    xxh3_64_with_seed(&sum.to_le_bytes(), session)
+}
 
-    fn staged_item(&self, of: (u64, &Clock), document: &str, cell: &StagedCell<'_>) -> u64 {
-        self.cell_item(of, document, cell.key, cell.entries.iter().map(|staged| staged.entry))
-    }
+fn staged_item(state: &State, of: (u64, &Clock), document: &str, cell: &StagedCell<'_>) -> u64 {
+    cell_item(state, of, document, cell.key, cell.entries.iter().map(|staged| staged.entry))
 }
 
 impl Puller {
@@ -156,7 +154,7 @@ impl Puller {
                 return;
             }
             let before = decoder.own.len();
-            decoder.own.add(cells.map(|(document, cell)| cx.state.staged_item((*session, asked), document, &cell)));
+            decoder.own.add(cells.map(|(document, cell)| staged_item(cx.state, (*session, asked), document, &cell)));
             budget.spend((decoder.own.len() - before).max(BLOCK_COST_MIN));
             *hashed += 1;
         }
@@ -182,7 +180,7 @@ impl Puller {
             }
             let before = kept.len();
             kept.consume_block(|document, cell| {
-                let item = || cx.state.staged_item((session, &pull.asked), document, cell);
+                let item = || staged_item(cx.state, (session, &pull.asked), document, cell);
                 if difference.as_ref().is_some_and(|it| keeps_surplus || it.ours.binary_search(&item()).is_err()) {
                     pull.reused.push(document, cell);
                 } else if cell.entries.iter().any(|staged| is_elsewhere(staged.entry.dot)) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::iblt::Encoder;
 use super::large::LargeCell;
+use super::reuse::cell_item;
 use crate::clock::{Clock, ReplicaTable};
 use crate::document::CellRef;
 use crate::engine::message::chunk::{CellName, ChunkWriter};
@@ -137,7 +138,7 @@ impl Choice {
                 let cells = documents.flat_map(|(name, document)| document.cells().map(move |cell| (name, cell)));
                 let cells = cells.take_while(|(name, cell)| until.reaches(name, cell.key));
                 for (name, cell) in cells.filter(|(_, cell)| self.is_lacked(*cell)) {
-                    each(name, cell.key, state.cell_item((*session, &self.clock), name, cell.key, cell.entries()));
+                    each(name, cell.key, cell_item(state, (*session, &self.clock), name, cell.key, cell.entries()));
                 }
             }
         }

@@ -12,7 +12,6 @@
 
 use super::messages::Wire;
 use crate::clock::Clock;
-use crate::engine::members::member::Members;
 use crate::engine::message::Round;
 use crate::engine::message::references::{References, Role};
 use crate::engine::state::State;
@@ -48,7 +47,8 @@ struct Candidate {
 pub(in crate::engine) struct Context<'a> {
     pub config: &'a Config,
     pub state: &'a State,
-    pub members: &'a Members,
+    /// The number of rows that probably changed lately.
+    pub active_rows: usize,
     pub durable: &'a Clock,
     pub freed: &'a Clock,
 }
@@ -129,7 +129,7 @@ impl Wire {
     fn send_round(&mut self, mut ours: Candidate, mut rows: Vec<([u8; 5], u64)>, step: &mut Step, cx: &Context<'_>) {
         ours.digest = cx.state.digest_of(&ours.clock);
         if ours.digest != EMPTY && ours.round.is_multiple_of(CYCLE_ROUNDS) {
-            let newest = cx.state.newest_rows().take((cx.members.active_rows() << ours.round).min(ROWS_MAX));
+            let newest = cx.state.newest_rows().take((cx.active_rows << ours.round).min(ROWS_MAX));
             rows = Vec::from_iter(newest.map(|slot| {
                 let [key @ .., _, _, _] = cx.state.replica_table.id(slot).key().to_le_bytes();
                 (key, ours.clock.get(slot))

@@ -6,7 +6,6 @@ use super::base::Search;
 use crate::clock::{NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
-use crate::engine::members::peer::{Link, Peers};
 use crate::engine::message::Message;
 use crate::engine::message::references::References;
 use crate::engine::outbox::Outbox;
@@ -32,7 +31,7 @@ pub struct Wire {
     /// The beginning of a message that arrives in parts.
     parts: Vec<u8>,
     /// After a malformed message, the references of the two sides may differ. So no further message counts.
-    is_broken: bool,
+    pub(in crate::engine) is_broken: bool,
 }
 
 impl Wire {
@@ -70,6 +69,43 @@ impl Wire {
         Message::decode_with(whole, slots, &mut self.received)
     }
 
+    /// Encodes a message for this link, and sends it.
+    pub(in crate::engine) fn send(
+        &mut self,
+        to: (NodeId, LinkId),
+        message: &Message<'_>,
+        table: &ReplicaTable,
+        out: &mut Outbox,
+    ) {
+        let mut named = message.slots();
+        let bytes = message.encode_with(&mut self.sent, &mut named);
+        if bytes.len() <= PART_BYTES || !matches!(message, Message::SyncStart { .. }) {
+            return self.send_bytes(to, &named, bytes.into(), table, out);
+        }
+        let mut parts = bytes.chunks(PART_BYTES).peekable();
+        while let Some(body) = parts.next() {
+            let part = Message::Part { last: parts.peek().is_none(), body };
+            self.send_bytes(to, &std::mem::take(&mut named), part.encode().into(), table, out);
+        }
+    }
+
+    /// Sends an encoded message. `named` must contain all its slots.
+    pub(in crate::engine) fn send_bytes(
+        &mut self,
+        (peer, link): (NodeId, LinkId),
+        named: &[Slot],
+        message: Arc<[u8]>,
+        table: &ReplicaTable,
+        out: &mut Outbox,
+    ) {
+        let new = named.iter().filter(|slot| self.announce(**slot));
+        let new = Vec::from_iter(new.map(|slot| (*slot, *table.id(*slot))));
+        for replicas in new.chunks(ANNOUNCED_MAX) {
+            out.push(Output::Send { peer, link, message: Message::Announce(replicas.to_vec()).encode().into() });
+        }
+        out.push(Output::Send { peer, link, message });
+    }
+
     /// Returns true if the peer did not know the slot before.
     fn announce(&mut self, slot: Slot) -> bool {
         let (word, bit) = (slot.index() / 64, 1 << (slot.index() % 64));
@@ -79,65 +115,6 @@ impl Wire {
         let is_new = self.announced[word] & bit == 0;
         self.announced[word] |= bit;
         is_new
-    }
-}
-
-impl Link {
-    /// Until the link is established, it carries only the messages that establish it.
-    pub(in crate::engine) fn send(
-        &mut self,
-        peer: NodeId,
-        message: &Message<'_>,
-        table: &ReplicaTable,
-        out: &mut Outbox,
-    ) {
-        if self.established || matches!(message, Message::Hello(_) | Message::Refuse(_) | Message::Base(_)) {
-            self.send_early(peer, message, table, out);
-        }
-    }
-
-    /// Like [`Link::send`], but also before the link is established.
-    pub(in crate::engine) fn send_early(
-        &mut self,
-        peer: NodeId,
-        message: &Message<'_>,
-        table: &ReplicaTable,
-        out: &mut Outbox,
-    ) {
-        let mut named = message.slots();
-        let bytes = message.encode_with(&mut self.wire.sent, &mut named);
-        if bytes.len() <= PART_BYTES || !matches!(message, Message::SyncStart { .. }) {
-            return self.send_bytes(peer, &named, bytes.into(), table, out);
-        }
-        let mut parts = bytes.chunks(PART_BYTES).peekable();
-        while let Some(body) = parts.next() {
-            let part = Message::Part { last: parts.peek().is_none(), body };
-            self.send_bytes(peer, &std::mem::take(&mut named), part.encode().into(), table, out);
-        }
-    }
-
-    /// Sends an encoded message. `named` must contain all its slots.
-    pub(in crate::engine) fn send_bytes(
-        &mut self,
-        peer: NodeId,
-        named: &[Slot],
-        message: Arc<[u8]>,
-        table: &ReplicaTable,
-        out: &mut Outbox,
-    ) {
-        let new = named.iter().filter(|slot| self.wire.announce(**slot));
-        let (new, link) = (Vec::from_iter(new.map(|slot| (*slot, *table.id(*slot)))), self.id);
-        for replicas in new.chunks(ANNOUNCED_MAX) {
-            out.push(Output::Send { peer, link, message: Message::Announce(replicas.to_vec()).encode().into() });
-        }
-        out.push(Output::Send { peer, link, message });
-    }
-}
-
-impl Peers {
-    /// `None` if this link is closed, or has carried a malformed message.
-    pub(in crate::engine) fn wire(&mut self, peer: &NodeId, link: LinkId) -> Option<&mut Wire> {
-        self.link_mut(peer).filter(|open| open.id == link && !open.wire.is_broken).map(|open| &mut open.wire)
     }
 }
 

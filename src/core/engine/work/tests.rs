@@ -6,6 +6,7 @@ use std::ops::Range;
 use serde_json::{Value as Json, json};
 
 use crate::document::{Address, Edit, Write};
+use crate::engine::partition::observations;
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{Awaited, Input, Limits};
 
@@ -174,7 +175,7 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
 
     let changed = size as u64 - 22;
     let report = |world: &TestCluster| {
-        world.replica(0).documents().observations().into_iter().map(|(_, report)| report).find(|it| it.both > 0)
+        observations(world.replica(0).documents()).into_iter().map(|(_, report)| report).find(|it| it.both > 0)
     };
     meter.run_until(10, |world| report(world).is_some() && world.nodes.iter().all(|it| !it.replica.cuts().has_work()));
     let report = report(&meter.world).unwrap();

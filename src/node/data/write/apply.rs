@@ -148,7 +148,7 @@ impl DataNode {
             let (resolved, planned) = self.plan_on_copies(&transaction)?;
             let current = |replica: &Replica| replica.state().document(address.as_str()).cloned().unwrap_or_default();
             self.inner.with_replica(|replica, now| {
-                if !planned.is_current(replica.documents()) || !current(replica).is_same(copy) {
+                if !replica.is_current(&planned) || !current(replica).is_same(copy) {
                     return Ok(None);
                 }
                 self.commit(replica, &transaction, Plan::Ready(&resolved, planned), now)?;
@@ -182,7 +182,7 @@ impl DataNode {
         // A stale plan is large, so it is dropped after the lock.
         let mut planned = Some(planned);
         let applied = self.inner.with_replica(|replica, now| {
-            let planned = planned.take_if(|planned| planned.is_current(replica.documents()))?;
+            let planned = planned.take_if(|planned| replica.is_current(planned))?;
             Some(self.commit(replica, transaction, Plan::Ready(&resolved, planned), now))
         })?;
         if let Some(applied) = applied {

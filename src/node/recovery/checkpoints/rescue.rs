@@ -50,7 +50,7 @@ pub fn rescue(dir: &Path, key: Option<&[u8; 32]>) -> Result<Rescued, RunError> {
     let loaded = replay.finish(0).map_err(|error| unusable(&error))?;
     let lost_commits = log.durable().map(|durable| durable.saturating_sub(flushed + loaded.log.replayed));
     let has_data = loaded.has_data();
-    let snapshot = loaded.into_snapshot("rescue", wall_ms()).map_err(|_| unusable(&"it has no data"))?;
+    let snapshot = Snapshot::of_store(loaded, "rescue", wall_ms()).map_err(|_| unusable(&"it has no data"))?;
     let replaced = store::quarantined(data_dir.path()).into_iter().take_while(|damaged| *damaged != dir).last();
     Ok(Rescued { snapshot, lost_commits, has_data, replaced })
 }

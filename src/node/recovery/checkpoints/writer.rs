@@ -222,7 +222,7 @@ impl Writer {
         let reason = if !replica.membership().has_caught_up() && !ships_alone() {
             "this node has not caught up with its cluster since it started. Ask another node, or save this node's \
              documents with `folkmoot export`"
-        } else if replica.fences().check_write(1, replica.state()).is_err() {
+        } else if replica.check_unfenced().is_err() {
             "this node is fenced; ask another node"
         } else {
             return Ok(());

@@ -3,17 +3,15 @@
 use std::collections::BTreeSet;
 
 use super::{Fence, FenceState, Fences, QuarantineSize};
-use crate::clock::{Clock, NodeId, ReplicaId, Slot};
+use crate::clock::{Clock, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::{Batch, FullIds, OpRef};
-use crate::engine::Limits;
-use crate::engine::context::Context;
-use crate::engine::gossip::live::Parked;
 use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
+use crate::engine::members::peer::Peers;
 use crate::engine::outbox::Outbox;
 use crate::engine::rows::journal::PortableBatch;
 use crate::engine::state::State;
-use crate::engine::write::WriteError;
+use crate::engine::{Limits, Now};
 
 /// A replica as this node sees it.
 #[derive(Clone, Debug)]
@@ -56,15 +54,11 @@ impl Fences {
         self.frozen.insert(slot);
     }
 
-    /// Fails if a write of `more` ops would leave this node with ops of its own beyond a fence.
-    pub fn check_write(&self, more: usize, state: &State) -> Result<(), WriteError> {
+    /// The fence beyond which a write of `more` ops would leave this node with ops of its own, if there is one.
+    pub(in crate::engine) fn bars_write(&self, more: usize, state: &State) -> Option<&Fence> {
         let reach = |slot: Slot| state.clock.get(slot) + if slot == self.own.1 { more as u64 } else { 0 };
-        match self.by_slot.iter().find(|(slot, fence)| self.is_own(**slot, state) && fence.bars(reach(**slot))) {
-            Some((_, Fence { replica, seq, state, .. })) => {
-                Err(WriteError::Fenced { replica: replica.clone(), seq: *seq, state: *state })
-            }
-            None => Ok(()),
-        }
+        let mut fences = self.by_slot.iter();
+        fences.find(|(slot, fence)| self.is_own(**slot, state) && fence.bars(reach(**slot))).map(|(_, fence)| fence)
     }
 
     /// True if the replica belongs to this node, and wrote into this store.
@@ -74,34 +68,42 @@ impl Fences {
     }
 
     /// Enforces a decision, unless a later one is known. If its document is removed, the fence stays: only another
-    /// decision lifts it.
-    pub(in crate::engine) fn enforce(replica: ReplicaId, fence: Fence, parked: &mut Parked, cx: &mut Context<'_>) {
-        let (Some(slot), fences) = (cx.state.intern(replica), &mut *cx.fences) else { return };
-        if fences.get(slot).is_some_and(|known| known.version >= fence.version) {
-            return;
+    /// decision lifts it. Returns true if the decision discards the later writes.
+    pub(in crate::engine) fn enforce(
+        &mut self,
+        slot: Slot,
+        fence: Fence,
+        table: &ReplicaTable,
+        peers: &Peers,
+        out: &mut Outbox,
+        now: Now,
+    ) -> bool {
+        let replica = table.id(slot);
+        if self.get(slot).is_some_and(|known| known.version >= fence.version) {
+            return false;
         }
         // The fenced node still has the ops that it reported before the fence was known.
-        let reported = cx.peers.get(&replica.node).map_or(0, |peer| peer.durable.get(slot));
+        let reported = peers.get(&replica.node).map_or(0, |peer| peer.durable.get(slot));
         if fence.bars(reported) {
-            fences.reported.insert(slot, reported);
+            self.reported.insert(slot, reported);
         }
-        fences.by_slot.insert(slot, fence.clone());
-        let (text, Fence { seq, by, state, .. }) = ((&replica).into(), fence);
-        cx.out.lift_incidents(|incident| matches!(incident, Incident::Fenced { replica, .. } if *replica == text));
+        self.by_slot.insert(slot, fence.clone());
+        let (text, Fence { seq, by, state, .. }) = (replica.into(), fence);
+        out.lift_incidents(|incident| matches!(incident, Incident::Fenced { replica, .. } if *replica == text));
         match state {
-            FenceState::Fenced => cx.out.raise(Incident::Fenced { replica: text, seq, by }, cx.now),
+            FenceState::Fenced => out.raise(Incident::Fenced { replica: text, seq, by }, now),
             FenceState::Released => {
-                fences.released.insert(slot);
-                fences.reported.remove(&slot);
+                self.released.insert(slot);
+                self.reported.remove(&slot);
             }
             FenceState::Discarded => {
-                fences.quarantine.forget(slot);
-                fences.released.remove(&slot);
-                parked.forget(slot);
-                cx.out.commit.touch();
-                cx.out.raise(Incident::Discarded { replica: text, seq, by }, cx.now);
+                self.quarantine.forget(slot);
+                self.released.remove(&slot);
+                out.commit.touch();
+                out.raise(Incident::Discarded { replica: text, seq, by }, now);
             }
         }
+        state == FenceState::Discarded
     }
 
     /// True if a released replica has quarantined batches that are not applied yet.

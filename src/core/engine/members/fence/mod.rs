@@ -25,8 +25,7 @@ use serde_json::Value as Json;
 use crate::clock::{Clock, Dot, Incarnation, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::crdt::Value;
 use crate::document::view::DocumentView;
-use crate::document::{Address, AddressError, builtin};
-use crate::engine::disk::load::Loaded;
+use crate::document::{Address, AddressError};
 use crate::engine::keys::Identity;
 use crate::engine::paxos::lock::RequestId;
 use crate::engine::paxos::{Fields, FieldsChange};
@@ -150,27 +149,6 @@ impl Fences {
             FenceState::Fenced => true,
             FenceState::Released => false,
             FenceState::Discarded => self.reported.contains_key(slot),
-        })
-    }
-}
-
-impl Loaded {
-    /// Returns a reason if this node must start with an empty store. This is necessary if a quorum discarded writes
-    /// that the node made in this store.
-    pub fn discarded(&self, node: &NodeId) -> Option<String> {
-        let schema = builtin(COLLECTION).cloned().unwrap_or_default();
-        let prefix = format!("{COLLECTION}/");
-        let names = self.state.names_from(std::ops::Bound::Included(prefix.as_str())).map(|(name, _)| name);
-        let fences = names.take_while(|name| name.starts_with(&prefix)).filter_map(|name| {
-            of_view(name, &DocumentView::of(self.state.document(name)?, &schema, &self.state.replica_table)?)
-        });
-        let mut discarded = fences.filter(|(replica, fence)| {
-            let seq = self.state.replica_table.slot(replica).map_or(0, |slot| self.state.clock.get(slot));
-            let is_own = replica.node == *node && self.wrote.contains(&replica.incarnation);
-            is_own && fence.state == FenceState::Discarded && fence.bars(seq)
-        });
-        discarded.next().map(|(_, Fence { replica, seq, by, .. })| {
-            format!("a quorum discarded the writes of replica {replica} after seq {seq} (by {by})")
         })
     }
 }

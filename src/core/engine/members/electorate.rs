@@ -1,0 +1,77 @@
+//! The voters as one node knows them. The consensus changes them, and the members only read them.
+
+use std::collections::BTreeMap;
+
+use super::peer::{Peer, Peers};
+use crate::clock::NodeId;
+use crate::engine::Liveness;
+use crate::engine::paxos::lock::Watch;
+use crate::engine::paxos::{DurabilityEvidence, QuorumError, StoreId, Voter, Voters};
+
+/// Tells who votes, and whether this node reaches enough of them.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::engine) struct Electorate<'a> {
+    pub node: &'a NodeId,
+    /// The store that holds the promises of this node.
+    pub store: &'a StoreId,
+    /// `None` until this node knows them.
+    pub voters: Option<&'a Voters>,
+    /// The last report of each voter about its disk.
+    pub evidence: &'a BTreeMap<NodeId, DurabilityEvidence>,
+    /// The number of commits with votes on this node's disk.
+    pub durable_votes: u64,
+    /// Times the leases that this node has seen.
+    pub watch: &'a Watch,
+}
+
+impl Electorate<'_> {
+    /// True if this node is a voter.
+    pub fn votes_here(&self) -> bool {
+        self.voters.is_some_and(|voters| voters.has(&self.own()))
+    }
+
+    /// The position of `node` among the voters. `None` if the voters do not include `node` with the local store id.
+    pub fn place(&self, node: &NodeId) -> Option<usize> {
+        let own = Voter { node: *node, store: *self.store };
+        self.voters?.all().iter().position(|voter| *voter == own)
+    }
+
+    /// True if this node can ask the voter now. A peer with another store id is another voter.
+    pub fn reaches(&self, peers: &Peers, voter: &Voter) -> bool {
+        let answers = |peer: &Peer| {
+            peer.store == Some(voter.store) && peer.established().is_some() && peer.liveness != Liveness::Down
+        };
+        *voter == self.own() || peers.get(&voter.node).is_some_and(answers)
+    }
+
+    /// The number of voters that this node can ask now, and the number of all voters.
+    pub fn voters_reached(&self, peers: &Peers) -> (usize, usize) {
+        let all = self.voters.map(Voters::all).unwrap_or_default();
+        (all.iter().filter(|voter| self.reaches(peers, voter)).count(), all.len())
+    }
+
+    /// Returns an error if this node cannot ask a quorum now.
+    pub fn check_quorum(&self, peers: &Peers) -> Result<(), QuorumError> {
+        let voters = self.voters.ok_or(QuorumError::NoVoters)?;
+        if voters.is_quorum(|voter| self.reaches(peers, voter)) {
+            return Ok(());
+        }
+        let (reached, of) = self.voters_reached(peers);
+        let has_lost_vote = voters.at(self.node).next().is_some() && !voters.has(&self.own());
+        Err(if reached == 0 && has_lost_vote {
+            QuorumError::LostVote
+        } else {
+            QuorumError::NoQuorum { reached, voters: of }
+        })
+    }
+
+    /// The last report of a peer. This node sends it back to the peer. Prefers the last report that the peer made as a
+    /// voter: a rollback can undo the peer's resignation, and the peer then returns with its old store id.
+    pub fn evidence_of(&self, peer: &NodeId, record: &Peer) -> Option<DurabilityEvidence> {
+        self.evidence.get(peer).copied().or(record.evidence)
+    }
+
+    fn own(&self) -> Voter {
+        Voter { node: *self.node, store: *self.store }
+    }
+}
