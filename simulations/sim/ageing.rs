@@ -87,7 +87,7 @@ impl Driver {
             self.generate_start(start, sleeper, is_replaced, &mut old.state);
         }
         // These removal records are long gone.
-        let clock = old.state.clock.clone();
+        let clock = old.state.clock().clone();
         old.state.raise_floor(&clock);
         let world = &mut self.world;
         let (config, now) = (world.config(0, &old), world.now(0));
@@ -151,7 +151,7 @@ fn put(fields: Json) -> Write {
 
 /// Gives `state` the ops of a replica that has replaced no entry of another one.
 fn deliver(writer: &Replica, state: &mut State) {
-    let (Some(own), Some(slot)) = (writer.state().replica_table.slot(&writer.id()), state.intern(writer.id())) else {
+    let (Some(own), Some(slot)) = (writer.state().replica_table().slot(&writer.id()), state.intern(writer.id())) else {
         return;
     };
     let mut ops = Vec::new();
@@ -165,6 +165,6 @@ fn deliver(writer: &Replica, state: &mut State) {
     }
     ops.sort_by_key(|(seq, _)| *seq);
     ops.iter().for_each(|(seq, op)| state.apply(Dot::new(slot, *seq), op));
-    state.clock.set(slot, writer.own_seq());
+    state.advance_clock(slot, writer.own_seq());
     state.take_changed();
 }

@@ -172,7 +172,7 @@ impl World {
         let Some(process) = &mut self.hosts[host].process else { return };
         let me = self.ledger.number(&process.replica.id());
         let replica = &process.replica;
-        let own = replica.state().replica_table.slot(&replica.id());
+        let own = replica.state().replica_table().slot(&replica.id());
         let here = own.map_or(0, |own| replica.disk().durable().get(own));
         let is_done = |waiting: &Waiting| match waiting.disks {
             1 => here >= waiting.seq,
@@ -222,7 +222,7 @@ impl World {
     /// The disks that have an op of this node, according to the reports that the node received.
     fn disks_that_reported(&self, host: usize, seq: u64) -> Vec<DiskEpoch> {
         let Some(replica) = self.hosts[host].replica() else { return Vec::new() };
-        let Some(own) = replica.state().replica_table.slot(&replica.id()) else { return Vec::new() };
+        let Some(own) = replica.state().replica_table().slot(&replica.id()) else { return Vec::new() };
         let reported = |index: &usize| {
             let other = &self.hosts[*index];
             if *index == host {

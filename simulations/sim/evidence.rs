@@ -40,7 +40,7 @@ pub struct Evidence {
 }
 
 pub(super) fn seq_of(replica: &Replica, writer: &ReplicaId) -> u64 {
-    replica.state().replica_table.slot(writer).map_or(0, |slot| replica.state().clock.get(slot))
+    replica.state().replica_table().slot(writer).map_or(0, |slot| replica.state().clock().get(slot))
 }
 
 pub(super) fn has_op(replica: &Replica, writer: &ReplicaId, seq: u64) -> bool {

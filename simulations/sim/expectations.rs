@@ -89,7 +89,7 @@ impl Expectations {
             let mut owed: BTreeMap<ReplicaId, u64> = BTreeMap::new();
             for replica in world.staying_replicas() {
                 for (slot, seq) in replica.disk().durable().iter() {
-                    let most = owed.entry(*replica.state().replica_table.id(slot)).or_default();
+                    let most = owed.entry(*replica.state().replica_table().id(slot)).or_default();
                     *most = seq.max(*most);
                 }
             }
@@ -132,7 +132,7 @@ impl Expectations {
             None => "is down".to_owned(),
             Some(replica) if replica.cluster().is_none() => "has no cluster".to_owned(),
             Some(replica) if !replica.membership().has_data() => "has no data".to_owned(),
-            Some(replica) => format!("has {} ops", replica.state().clock.iter().map(|(_, seq)| seq).sum::<u64>()),
+            Some(replica) => format!("has {} ops", replica.state().clock().iter().map(|(_, seq)| seq).sum::<u64>()),
         };
         let (stayers, within) = (world.stayers(), world.plan.scenario.converged_within());
         let states = list(stayers.iter().map(|host| format!("{} {}", node_name(*host), state(*host))));

@@ -70,8 +70,8 @@ impl Fences {
             transaction.writes.push((address, Write::Upsert(vec![node])));
             return None;
         }
-        let slot = at.state().replica_table.slot(&replica)?;
-        let (before, covered) = (at.fences().get(slot).cloned(), at.state().clock.get(slot));
+        let slot = at.state().replica_table().slot(&replica)?;
+        let (before, covered) = (at.fences().get(slot).cloned(), at.state().clock().get(slot));
         let seq = (covered + 3).saturating_sub(self.rng.below(6));
         let next = Fence {
             replica: replica.to_string(),
@@ -97,7 +97,7 @@ impl Fences {
 
     fn follow_fenced(&mut self, world: &mut World, replica: &ReplicaId) {
         let others = world.hosts.iter().filter(|host| host.node != replica.node).filter_map(|host| host.replica());
-        let seqs = others.filter_map(|at| Some(at.state().clock.get(at.state().replica_table.slot(replica)?)));
+        let seqs = others.filter_map(|at| Some(at.state().clock().get(at.state().replica_table().slot(replica)?)));
         let seq = seqs.max().unwrap_or_default();
         self.fenced_writes.follow(*replica, seq);
     }
@@ -139,7 +139,7 @@ impl Driver {
     pub(super) fn restart_discarded(&mut self, host: usize) {
         // The replica may not have reached its fence yet.
         let fence =
-            |replica: &Replica| replica.fences().bars(replica.state().replica_table.slot(&replica.id())?, u64::MAX);
+            |replica: &Replica| replica.fences().bars(replica.state().replica_table().slot(&replica.id())?, u64::MAX);
         if self.world.hosts[host].replica().and_then(fence) == Some(FenceState::Discarded) {
             self.stop(host, false);
             self.world.after(0, Next::Start { host });

@@ -290,7 +290,7 @@ impl Host for SimHost {
     async fn durable(&self) -> Result<(), WriteError> {
         let seq = self.look(Replica::own_seq);
         poll_fn(|context| {
-            let own = |replica: &Replica| replica.state().replica_table.slot(&replica.id());
+            let own = |replica: &Replica| replica.state().replica_table().slot(&replica.id());
             if self.look(|replica| own(replica).map_or(0, |own| replica.disk().durable().get(own))) >= seq {
                 return Poll::Ready(Ok(()));
             }

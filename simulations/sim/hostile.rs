@@ -43,7 +43,7 @@ impl World {
     fn forked(&mut self, host: usize, message: &[u8]) -> Option<Arc<[u8]>> {
         let (replica, fork) = (self.hosts[host].replica()?, self.hosts[host].fork.as_ref()?);
         let state = replica.state();
-        let table = PeerSlots::identity(state.replica_table.len());
+        let table = PeerSlots::identity(state.replica_table().len());
         let Ok(Message::Batch { batch, prompt }) = Message::decode(message, &table) else { return None };
         if let Some((first, sent)) = &fork.last
             && *first == batch.first
@@ -55,7 +55,7 @@ impl World {
         let previous = (fork.seq + 1 == batch.first).then_some(fork.head)?;
         let ops: Vec<OpRef<'_>> = OpReader::new(&batch, &table).collect::<Result<_, _>>().ok()?;
         let mut own = OpWriter::new(batch.replica, OwnSlots);
-        let mut full = OpWriter::new(batch.replica, FullIds { replica_table: &state.replica_table });
+        let mut full = OpWriter::new(batch.replica, FullIds { replica_table: state.replica_table() });
         for (op, seq) in ops.iter().zip(batch.first..) {
             // A time stamp one millisecond later makes a different entry, and so a different state.
             let op = OpRef { at: HybridTime(op.at.0 + (1 << 16)), ..op.clone() };
@@ -99,7 +99,7 @@ impl Driver {
         let links: Vec<(u64, usize)> =
             world.network.open_links(host).map(|(id, link)| (id, link.other(host))).collect();
         // The engine has announced only the replicas that its own messages name.
-        let table = world.hosts[host].replica().filter(|_| !bad.is_empty()).map(|it| &it.state().replica_table);
+        let table = world.hosts[host].replica().filter(|_| !bad.is_empty()).map(|it| it.state().replica_table());
         let announce = table.map(|table| Message::Announce(table.iter().map(|(slot, id)| (slot, *id)).collect()));
         for message in announce.map(|message| Arc::from(message.encode())).into_iter().chain(bad) {
             for (link, to) in &links {
@@ -113,17 +113,18 @@ impl Driver {
 fn forged(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
     let state = replica.state();
     let others: Vec<Slot> =
-        state.replica_table.iter().filter(|(_, id)| id.node != replica.id().node).map(|(slot, _)| slot).collect();
+        state.replica_table().iter().filter(|(_, id)| id.node != replica.id().node).map(|(slot, _)| slot).collect();
     let Some(victim) = rng.pick(&others).copied() else { return Vec::new() };
-    let ops = one_op(victim, state.clock.get(victim) + 1, b"forged");
-    let batch = Batch { replica: victim, first: state.clock.get(victim) + 1, count: 1, signature: [9; 64], ops: &ops };
+    let ops = one_op(victim, state.clock().get(victim) + 1, b"forged");
+    let batch =
+        Batch { replica: victim, first: state.clock().get(victim) + 1, count: 1, signature: [9; 64], ops: &ops };
     vec![Message::Batch { batch, prompt: false }.encode().into()]
 }
 
 /// Returns batches in the hostile member's own name. Their seqs are too far ahead to apply. Sometimes adds a
 /// message of random bytes.
 fn flood(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
-    let Some(slot) = replica.state().replica_table.slot(&replica.id()) else { return Vec::new() };
+    let Some(slot) = replica.state().replica_table().slot(&replica.id()) else { return Vec::new() };
     let mut messages: Vec<Arc<[u8]>> = Vec::new();
     for _ in 0..20 {
         let first = 1_000 + rng.below(1 << 30);
@@ -141,8 +142,8 @@ fn flood(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
 /// Returns a heartbeat with false digests and with dots that do not exist.
 fn lie(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
     let state = replica.state();
-    let slots: Vec<Slot> = state.replica_table.iter().map(|(slot, _)| slot).collect();
-    let report = slots.iter().map(|slot| (*slot, state.clock.get(*slot) + 50)).collect();
+    let slots: Vec<Slot> = state.replica_table().iter().map(|(slot, _)| slot).collect();
+    let report = slots.iter().map(|slot| (*slot, state.clock().get(*slot) + 50)).collect();
     let digests = Digests { clock: u128::from(rng.bits()), state: u128::from(rng.bits()) };
     vec![
         Message::Heartbeat {

@@ -299,7 +299,7 @@ impl World {
         }
         if does == Attack::Fork {
             let head = self.hosts[node].replica().and_then(|replica| {
-                let slot = replica.state().replica_table.slot(&replica.id())?;
+                let slot = replica.state().replica_table().slot(&replica.id())?;
                 Some(replica.state().head(slot))
             });
             let (seq, head) = head.unwrap_or_default();

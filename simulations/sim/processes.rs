@@ -50,7 +50,7 @@ impl World {
         // `generation` counts the stops, too.
         let founds = host == 0 && self.hosts[host].generation <= 1;
         if planted == Some(Mutant::IncarnationReused)
-            && let Some((_, last)) = loaded.state.replica_table.iter().filter(|(_, id)| id.node == node).last()
+            && let Some((_, last)) = loaded.state.replica_table().iter().filter(|(_, id)| id.node == node).last()
         {
             incarnation = last.incarnation.0;
         }

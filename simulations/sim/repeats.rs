@@ -112,7 +112,7 @@ impl Repeats {
             Ok(Admission::Repeat { dot, .. }) => {
                 driver.world.probes.reached(Probe::RepeatRecognised);
                 let replica = driver.world.hosts[host].replica()?;
-                let writer = driver.world.ledger.number(replica.state().replica_table.id(dot.slot()));
+                let writer = driver.world.ledger.number(replica.state().replica_table().id(dot.slot()));
                 replica.disk().durable().covers(dot).then_some(Ok(((writer, dot.seq()), driver.world.disk_epoch(host))))
             }
             Err(refusal) => {

@@ -308,7 +308,7 @@ impl Simulation {
 }
 
 fn disks_write(world: &World) -> bool {
-    let will_commit = |replica: &Replica| !replica.disk().durable().covers_all(&replica.state().clock);
+    let will_commit = |replica: &Replica| !replica.disk().durable().covers_all(replica.state().clock());
     world.hosts.iter().any(|host| host.stays && !host.disk.in_flight.is_empty())
         || world.staying_replicas().any(will_commit)
 }
@@ -346,5 +346,5 @@ fn planned_cut(world: &World) -> Option<Cut> {
 
 /// The sum of all sequence numbers in the clocks of the remaining nodes. It changes with every op that arrives.
 fn clocks(world: &World) -> u64 {
-    world.staying_replicas().flat_map(|replica| replica.state().clock.iter()).map(|(_, seq)| seq).sum()
+    world.staying_replicas().flat_map(|replica| replica.state().clock().iter()).map(|(_, seq)| seq).sum()
 }

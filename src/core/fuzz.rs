@@ -202,7 +202,7 @@ mod tests {
         world.write(0, "vms/1", Write::Delete);
         world.put(1, "vms/2", json!({"state": "off"}));
         world.settle();
-        let clock = world.replica(0).state().clock.clone();
+        let clock = world.replica(0).state().clock().clone();
         world.nodes[0].replica.state.raise_floor(&clock);
         world.heal();
         world.put(1, "vms/3", json!({"n": 1}));

@@ -70,7 +70,7 @@ impl Presence {
     /// The starts of nodes that have recorded an appearance, and no silence since.
     pub fn holders(self, replica: &Replica, name: &str) -> Vec<ReplicaId> {
         let Some(document) = replica.state().document(name) else { return Vec::new() };
-        let (table, mut holders) = (&replica.state().replica_table, Vec::new());
+        let (table, mut holders) = (replica.state().replica_table(), Vec::new());
         for cell in document.cells_of(self.nodes) {
             let writers = cell.valued().filter(|entry| is_true(entry.value)).map(|entry| *table.id(entry.dot.slot()));
             // A copy of the key, for example in an import, says nothing about the present.

@@ -16,7 +16,7 @@ pub fn agree<'a>(replicas: impl Iterator<Item = &'a Replica>) -> bool {
 type Content = BTreeMap<(String, Vec<u8>, ReplicaId, u64), (u64, Vec<u8>)>;
 
 fn content(replica: &Replica) -> Content {
-    let replica_table = &replica.state().replica_table;
+    let replica_table = replica.state().replica_table();
     let mut content = Content::new();
     for (name, document) in replica.state().names_from(std::ops::Bound::Unbounded) {
         for cell in document.cells() {
@@ -42,5 +42,5 @@ pub fn check_bytes<'a>(replicas: impl Iterator<Item = &'a Replica> + Clone) -> V
 
 fn clock(replica: &Replica) -> BTreeMap<ReplicaId, u64> {
     let state = replica.state();
-    state.clock.iter().map(|(slot, seq)| (*state.replica_table.id(slot), seq)).collect()
+    state.clock().iter().map(|(slot, seq)| (*state.replica_table().id(slot), seq)).collect()
 }

@@ -13,7 +13,7 @@ pub fn check(replica: &Replica, limits: &Limits) -> Verdict {
         ("bytes staged", replica.sync().puller().current().map_or(0, |(_, bytes)| bytes), limits.staged_bytes),
         ("incidents", replica.incidents().count(), limits.incidents),
         ("peers", replica.peers().iter().count(), limits.peers + replica.members().len()),
-        ("bytes in the journal", replica.state().journal_bytes(), limits.record_bytes),
+        ("bytes in the journal", replica.state().journal().bytes(), limits.record_bytes),
     ];
     if let Some((what, held, allowed)) = held.into_iter().find(|(_, held, allowed)| held > allowed) {
         return wrong("bounds", format!("the node has {held} {what}, but at most {allowed} are allowed"));

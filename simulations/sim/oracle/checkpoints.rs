@@ -24,7 +24,7 @@ pub fn check_chain(chain: &[Vec<u8>], replica: &Replica, registers: &Registers) 
     Chain::of(chain).and_then(Chain::verify).map_err(violation)?;
     let checkpoint = Checkpoint::load(chain).map_err(violation)?;
     let [saved, live] = [checkpoint.state(), replica.state()].map(|of| (of.digest(), of.clock_digest(), of.counts()));
-    if saved != live || !checkpoint.state().floor.covers_all(&replica.state().floor) {
+    if saved != live || !checkpoint.state().floor().covers_all(replica.state().floor()) {
         return wrong(ORACLE, format!("a chain of {} files differs from the state of its node", chain.len()));
     }
     if checkpoint.registers() == registers { Ok(()) } else { wrong(ORACLE, "a chain has other registers than it got") }

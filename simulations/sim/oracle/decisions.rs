@@ -94,7 +94,7 @@ impl History {
             let names: BTreeSet<&str> =
                 contents.values().flat_map(|fields| fields.iter().map(|(field, _)| field)).collect();
             for field in names {
-                let read = published(shown, &replica.state().replica_table, field);
+                let read = published(shown, replica.state().replica_table(), field);
                 let (version, value) = read.map_or((0, None), |decided| (decided.version, decided.value));
                 if contents.get(&version).is_some_and(|content| content.get(field) != value) {
                     let text = format!(

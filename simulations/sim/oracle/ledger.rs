@@ -134,7 +134,7 @@ impl Ledger {
         if to < from || (to == from && !kept.eq(after.iter())) {
             return wrong("dots", format!("a write moved the own clock from {from} to {to} and changed entries"));
         }
-        let replica_table = &replica.state().replica_table;
+        let replica_table = replica.state().replica_table();
         let own = replica_table.slot(&replica.id());
         let mut ops: BTreeMap<u64, Op> = (from + 1..=to).map(|seq| (seq, Op { at_us, ..Op::default() })).collect();
         let mut stamps = BTreeMap::new();
@@ -255,7 +255,7 @@ pub struct Slots {
 
 impl Slots {
     pub fn follow(&mut self, replica: &Replica, ledger: &mut Ledger) {
-        let replica_table = &replica.state().replica_table;
+        let replica_table = replica.state().replica_table();
         for slot in (self.numbers.len() as u32..replica_table.len() as u32).map(Slot) {
             let number = ledger.number(replica_table.id(slot));
             self.numbers.push(number);

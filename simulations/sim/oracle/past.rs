@@ -39,7 +39,7 @@ pub fn check_final(at: HybridTime, replica: &Replica, writer: &ReplicaId, ledger
 }
 
 fn committed(replica: &Replica, writer: &ReplicaId) -> u64 {
-    replica.state().replica_table.slot(writer).map_or(0, |slot| replica.disk().durable().get(slot))
+    replica.state().replica_table().slot(writer).map_or(0, |slot| replica.disk().durable().get(slot))
 }
 
 fn has_history(op: &Op, replica: &Replica) -> bool {
@@ -51,7 +51,7 @@ fn has_history(op: &Op, replica: &Replica) -> bool {
 /// The hashes of all entries.
 fn entries(past: &Past<'_>, replica: &Replica) -> Result<Vec<u128>, Violation> {
     let replicas: Vec<u64> =
-        replica.state().replica_table.iter().map(|(_, id)| fingerprint::replica_hash(id)).collect();
+        replica.state().replica_table().iter().map(|(_, id)| fingerprint::replica_hash(id)).collect();
     let mut hashes = Vec::new();
     for document in past.documents(&Selection::default()) {
         let (name, document) = document.map_err(|error| Violation { oracle: "history", text: error.to_string() })?;

@@ -38,8 +38,8 @@ impl FencedWrites {
     pub fn check(&mut self, at: &Replica) -> Verdict {
         let me = at.id();
         for (replica, fenced) in self.replicas.iter_mut().filter(|(replica, _)| replica.node != me.node) {
-            let Some(slot) = at.state().replica_table.slot(replica) else { continue };
-            let seq = at.state().clock.get(slot);
+            let Some(slot) = at.state().replica_table().slot(replica) else { continue };
+            let seq = at.state().clock().get(slot);
             if let Err(most) = fenced.step(me.incarnation, at.fences().get(slot), seq) {
                 let text = format!(
                     "applied writes of {replica:?} up to {seq}, beyond its fence. No node that did not know the fence \

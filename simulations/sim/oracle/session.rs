@@ -78,7 +78,7 @@ impl Session {
                 replica.sessions().token_of(replica.state().document(name), stable)
             });
         }
-        join(&mut self.listed, &replica.state().clock, shadow);
+        join(&mut self.listed, replica.state().clock(), shadow);
         self.answered(replica, shadow, |stable| replica.sessions().token_of_all(stable))
     }
 
@@ -101,7 +101,7 @@ impl Session {
             self.members = Some(replica.members().present().filter(stayed).collect());
         }
         let (len, limit) =
-            (self.token.dots(&replica.state().replica_table).count(), replica.config().limits.token_replicas);
+            (self.token.dots(replica.state().replica_table()).count(), replica.config().limits.token_replicas);
         let dropped = self.token.dropped();
         let is_needless =
             (dropped != before && len < limit) || (dropped == Some(Dropped::Writes) && self.written.len() <= limit);

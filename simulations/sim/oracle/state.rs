@@ -56,7 +56,7 @@ impl Shadow {
 
     /// Advances the expected state to the node's clock. Then compares the expected digest with the node's digest.
     pub fn check(&mut self, replica: &Replica, ledger: &mut Ledger) -> Verdict {
-        let clock = &replica.state().clock;
+        let clock = replica.state().clock();
         let has_moved = self.clock.compare(clock) != Order::Equal;
         if has_moved {
             self.slots.follow(replica, ledger);
@@ -153,7 +153,7 @@ impl Shadow {
                 let Some(op) = ledger.op((number, seq)) else { continue };
                 if op.lives && !op.killed_by.iter().any(|killer| self.covers(*killer)) {
                     // Below the collection floor, a removal record may be gone or still be there.
-                    let optional = op.entry.is_none() && state.floor.covers(Dot::new(slot, seq));
+                    let optional = op.entry.is_none() && state.floor().covers(Dot::new(slot, seq));
                     if !optional || held.binary_search(&(number, seq)).is_ok() {
                         expected.push((number, seq));
                     }

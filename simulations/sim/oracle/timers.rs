@@ -30,7 +30,7 @@ impl Thaw {
         }
         let state = replica.state();
         for (id, seq) in &self.missed {
-            let has = state.replica_table.slot(id).map_or(0, |slot| state.clock.get(slot));
+            let has = state.replica_table().slot(id).map_or(0, |slot| state.clock().get(slot));
             if has < *seq && others.clone().all(|other| stored(other, id) >= *seq) {
                 let text = format!("the timers run after a freeze, but the node has only {has} of {seq} ops of {id:?}");
                 return wrong("timers", text);
@@ -41,5 +41,5 @@ impl Thaw {
 }
 
 fn stored(replica: &Replica, id: &ReplicaId) -> u64 {
-    replica.state().replica_table.slot(id).map_or(0, |slot| replica.disk().durable().get(slot))
+    replica.state().replica_table().slot(id).map_or(0, |slot| replica.disk().durable().get(slot))
 }

@@ -33,7 +33,7 @@ pub(super) struct Context<'a> {
 impl Context<'_> {
     /// See [`Peers::send`].
     pub fn send(&mut self, peer: NodeId, message: &Message<'_>) {
-        self.peers.send(peer, message, &self.state.replica_table, self.out);
+        self.peers.send(peer, message, self.state.replica_table(), self.out);
     }
 
     /// Signs and sends the own ops that wait. Call this before you show this node's clock to anybody, so that the

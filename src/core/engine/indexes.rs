@@ -261,7 +261,7 @@ fn index_document(table: &mut Table, number: u32, cx: &Context<'_>) -> usize {
         Documents { config: cx.config, state: cx.state, schemas: cx.schemas, conflicts: cx.conflicts }
             .show(name, document)
     };
-    let source = Source { schema: &table.schema, replica_table: &cx.state.replica_table, resolve: &resolve };
+    let source = Source { schema: &table.schema, replica_table: cx.state.replica_table(), resolve: &resolve };
     let reader = Reader::new(source, name, document);
     table.staged.extend(table.indexes.iter().map(|field| (number, Some(reader.index_key(&field.path)))));
     let resolving = if reader.was_resolved() { document.pages().len() * CONTESTED_COST } else { 0 };

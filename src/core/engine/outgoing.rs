@@ -98,10 +98,10 @@ impl Group {
         let group = std::mem::replace(self, Group::new(own.slot));
         let ops = group.ops.into_bytes();
         let batch = Batch { replica: own.slot, first: group.first, count: group.count, signature: [0; 64], ops: &ops };
-        let mut full = OpWriter::new(own.slot, FullIds { replica_table: &state.replica_table });
+        let mut full = OpWriter::new(own.slot, FullIds { replica_table: state.replica_table() });
         for (op, seq) in OpReader::new(&batch, OwnSlots).zip(batch.first..) {
             // This node's own ops always decode.
-            let Ok(op) = op else { return state.journal.stop() };
+            let Ok(op) = op else { return state.stop_journal() };
             full.push(seq, &op);
         }
         let full = full.into_bytes();
@@ -163,7 +163,7 @@ pub(super) fn send_live(
                 link.probing.expect_answer();
             }
             out.tally.windows_closed += u64::from(link.lagging);
-            link.wire.send_bytes((*peer, link.id), &named, message.clone(), &state.replica_table, out);
+            link.wire.send_bytes((*peer, link.id), &named, message.clone(), state.replica_table(), out);
             sent += 1;
         }
     }

@@ -156,7 +156,7 @@ fn ops_are_durable_only_after_the_disk_has_answered() {
     let Some(Output::Persist { ticket, .. }) = a.out.take_disk_write() else { panic!("no write") };
     assert!(a.disk.durable().is_empty());
     assert_eq!(a.disk.on_persisted(ticket, &mut lend!(disk, a, a.now)).unwrap().audit, Some(7));
-    assert_eq!(a.disk.durable(), &a.state.clock);
+    assert_eq!(a.disk.durable(), a.state.clock());
 }
 
 #[test]

@@ -133,7 +133,7 @@ impl ClockReports {
         }
         cx.flush_group();
         let (at, Summary { final_until, down }) = (cx.hybrid.stamp(cx.now.wall_ms), &self.summary.0);
-        let (final_until, clock, down) = (at.min(*final_until), cx.state.clock.clone(), down.clone());
+        let (final_until, clock, down) = (at.min(*final_until), cx.state.clock().clone(), down.clone());
         let message = Message::ClockReport(ClockReport { asks, at, final_until, clock, down });
         for peer in to {
             cx.peers.link_mut(peer).into_iter().for_each(|link| link.clock_reported_ms = Some(cx.now.mono_ms()));

@@ -164,8 +164,8 @@ impl Sessions<'_> {
             return self.token_of_all(stable);
         }
         let mut seen = document.map(|document| unstable_in(document, stable)).unwrap_or_default();
-        if !stable.covers_all(&self.state.floor) {
-            seen.join(&self.state.floor);
+        if !stable.covers_all(self.state.floor()) {
+            seen.join(self.state.floor());
         }
         self.token_of_clock(&seen, stable)
     }
@@ -177,13 +177,13 @@ impl Sessions<'_> {
         for name in names {
             match self.state.document(name) {
                 // The edit of one element must not visit a whole large set.
-                Some(document) if document.pages().len() > 1 => return self.state.clock.clone(),
+                Some(document) if document.pages().len() > 1 => return self.state.clock().clone(),
                 Some(document) => seen.join(&unstable_in(document, stable)),
                 None => {}
             }
         }
-        if !stable.covers_all(&self.state.floor) {
-            seen.join(&self.state.floor);
+        if !stable.covers_all(self.state.floor()) {
+            seen.join(self.state.floor());
         }
         seen
     }
@@ -191,7 +191,7 @@ impl Sessions<'_> {
     /// The token of a client that has seen the ops in `seen`.
     pub fn token_of_clock(&self, seen: &Clock, stable: &Clock) -> SessionToken {
         if seen.above(stable).nth(2 * TOKEN_REPLICAS_MAX).is_none() {
-            let mut token = SessionToken::of_read(seen, &self.state.replica_table, stable);
+            let mut token = SessionToken::of_read(seen, self.state.replica_table(), stable);
             self.add_latest_expiry(&mut token);
             return token;
         }
@@ -199,18 +199,18 @@ impl Sessions<'_> {
         let newest =
             [self.membership.own.slot].into_iter().chain(self.state.newest_rows()).map(|slot| (slot, seen.get(slot)));
         let newest = newest.filter(|(slot, seq)| *seq > stable.get(*slot)).take(TOKEN_REPLICAS_MAX + 1).collect();
-        let token = SessionToken::of_read(&newest, &self.state.replica_table, stable);
+        let token = SessionToken::of_read(&newest, self.state.replica_table(), stable);
         SessionToken { dropped: Some(Dropped::Reads), ..token }
     }
 
     /// The token of a read that depends on all writes at this node.
     pub fn token_of_all(&self, stable: &Clock) -> SessionToken {
-        self.token_of_clock(&self.state.clock, stable)
+        self.token_of_clock(self.state.clock(), stable)
     }
 
     /// Removes what every member has from a token. Then cuts the token to `Limits::token_replicas`.
     pub fn shorten_token(&self, token: &mut SessionToken, stable: &Clock) {
-        let (replica_table, limit) = (&self.state.replica_table, self.config.limits.token_replicas);
+        let (replica_table, limit) = (self.state.replica_table(), self.config.limits.token_replicas);
         token.entries.retain(|entry| !entry.dot(replica_table).is_some_and(|dot| stable.covers(dot)));
         self.add_latest_expiry(token);
         if token.entries.len() <= limit {
@@ -232,13 +232,16 @@ impl Sessions<'_> {
     /// An expired member lacks stable writes too. It must not answer before it has caught up.
     fn add_latest_expiry(&self, token: &mut SessionToken) {
         if let Some((_, dot)) = self.membership.members().latest_expiry() {
-            token.add([Entry { key: self.state.replica_table.id(dot.slot()).key(), seq: dot.seq(), is_own: false }]);
+            token.add([Entry { key: self.state.replica_table().id(dot.slot()).key(), seq: dot.seq(), is_own: false }]);
         }
     }
 
     /// The number of replicas in the token of which this node lacks writes.
     pub fn missing_of(&self, token: &SessionToken) -> usize {
-        token.dots(&self.state.replica_table).filter(|dot| !dot.is_some_and(|dot| self.state.clock.covers(dot))).count()
+        token
+            .dots(self.state.replica_table())
+            .filter(|dot| !dot.is_some_and(|dot| self.state.clock().covers(dot)))
+            .count()
     }
 
     /// True if this node may answer a client with this token. A token leaves out what every member has. So a node that

@@ -29,7 +29,7 @@ impl VmIndex {
     pub(super) fn hosts(&self, state: &State, schemas: &Schemas) -> BTreeSet<String> {
         let node_of = |worker: &str| {
             let (document, schema) = (state.document(&format!("workers/{worker}"))?, schemas.of("workers").0);
-            let view = DocumentView::of_fields(document, schema, &state.replica_table, &|it| it == "automatic")?;
+            let view = DocumentView::of_fields(document, schema, state.replica_table(), &|it| it == "automatic")?;
             view.fields.get("automatic")?["node"].as_str().map(str::to_owned)
         };
         let workers = || self.by_worker.keys().map(|worker| &**worker);
@@ -40,7 +40,7 @@ impl VmIndex {
     pub(super) fn reread(&mut self, vm: &Arc<str>, state: &State, schemas: &Schemas) {
         let (schema, is_wanted) = (schemas.of(COLLECTION).0, |field: &str| FIELDS.contains(&field));
         let view =
-            state.document(vm).and_then(|it| DocumentView::of_fields(it, schema, &state.replica_table, &is_wanted));
+            state.document(vm).and_then(|it| DocumentView::of_fields(it, schema, state.replica_table(), &is_wanted));
         let values = view.iter().flat_map(|view| view.fields.values());
         let values = values.flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
         let workers: BTreeSet<&str> = values.filter_map(Json::as_str).collect();

@@ -275,11 +275,11 @@ impl LocalWrites {
         };
         WriteSnapshot {
             targets: addresses.map(target).collect(),
-            replica_table: state.replica_table.clone(),
+            replica_table: state.replica_table().clone(),
             me,
             stable: membership.overview().stable.clone(),
             tips: self.tips.clone(),
-            next_seq: state.clock.get(me) + 1,
+            next_seq: state.clock().get(me) + 1,
             awaits_creation: !config.planted(Mutant::CreationNotAwaited),
             rule_changes: schemas.rule_changes(),
         }
@@ -294,11 +294,11 @@ impl LocalWrites {
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
         let basis = Basis {
             target: &|n| (cx.state.document(writes[n].0.as_str()), &**cx.schemas.of(writes[n].0.collection()).0),
-            replica_table: &cx.state.replica_table,
+            replica_table: cx.state.replica_table(),
             me: cx.own.slot,
             stable: &cx.membership.overview().stable,
             tips: &self.tips,
-            next_seq: cx.state.clock.get(cx.own.slot) + 1,
+            next_seq: cx.state.clock().get(cx.own.slot) + 1,
             awaits_creation: !cx.config.planted(Mutant::CreationNotAwaited),
         };
         let planted = |mutant| cx.config.planted(mutant);
@@ -379,7 +379,7 @@ impl LocalWrites {
         at: HybridTime,
         cx: &mut Context<'_>,
     ) -> u64 {
-        let mut seq = cx.state.clock.get(cx.own.slot);
+        let mut seq = cx.state.clock().get(cx.own.slot);
         for (n, (address, op)) in planned.iter().enumerate() {
             seq += 1;
             let dot = Dot::new(cx.own.slot, seq);
@@ -399,11 +399,11 @@ impl LocalWrites {
                 cx.seal_group(Some(&op));
             }
             if cx.config.planted(Mutant::TornTransaction) {
-                cx.state.clock.set(cx.own.slot, seq);
+                cx.state.advance_clock(cx.own.slot, seq);
                 cx.flush_group();
             }
         }
-        cx.state.clock.set(cx.own.slot, seq);
+        cx.state.advance_clock(cx.own.slot, seq);
         cx.arrivals.note(cx.own.slot, seq, true, cx.now);
         cx.out.tally.ops_written += planned.len() as u64;
         seq
@@ -411,7 +411,7 @@ impl LocalWrites {
 }
 
 fn with_stable_base(address: &Address, op: &PlannedOp, cx: &Context<'_>) -> Option<Vec<u8>> {
-    let state = crate::crdt::State::of(cx.state.document(address.as_str())?.cell(&op.key)?, &cx.state.replica_table);
+    let state = crate::crdt::State::of(cx.state.document(address.as_str())?.cell(&op.key)?, cx.state.replica_table());
     let replaced = register::latest(&state.live)?;
     based::with_stable_base(op.value.as_ref()?, replaced, cx.membership.overview().stable.covers(replaced.dot))
 }
@@ -419,7 +419,7 @@ fn with_stable_base(address: &Address, op: &PlannedOp, cx: &Context<'_>) -> Opti
 /// The latest stamp of the entries that the ops replace. In the history, a value must not end before it begins.
 fn latest_replaced(planned: &[(&Address, PlannedOp)], cx: &Context<'_>) -> HybridTime {
     // Usually the clock has seen every stamp, so no cell must be read.
-    if cx.hybrid.has_seen(cx.state.latest) || cx.config.planted(Mutant::StampBelowReplaced) {
+    if cx.hybrid.has_seen(cx.state.latest()) || cx.config.planted(Mutant::StampBelowReplaced) {
         return HybridTime(0);
     }
     let of_op = |(address, op): &(&Address, PlannedOp)| {

@@ -101,7 +101,11 @@ impl Sampler {
                     of.0.clone(),
                     is_new
                         || id(of).is_some_and(|id| {
-                            replica.state().replica_table.slot(&id).is_some_and(|slot| replica.fences().is_frozen(slot))
+                            replica
+                                .state()
+                                .replica_table()
+                                .slot(&id)
+                                .is_some_and(|slot| replica.fences().is_frozen(slot))
                                 && runs(&id)
                         }),
                 ),

@@ -51,7 +51,7 @@ pub fn is_copy(name: &str) -> bool {
 /// A number that changes with each write of the copy with this name. It is 0 if there is no copy.
 pub(super) fn version(replica: &Replica, name: &str) -> u64 {
     let state = replica.state();
-    state.document(name).map_or(0, |document| etag(document, &state.replica_table))
+    state.document(name).map_or(0, |document| etag(document, state.replica_table()))
 }
 
 /// True if this node has a copy of the entry that `known` does not cover.
@@ -72,7 +72,7 @@ pub(super) fn read(replica: &Replica, key: &Key, now: Now) -> Option<Entry> {
         json: written.json.into(),
         tags: written.tags.into(),
         digest: u64::from_str_radix(&written.digest, 16).ok()?,
-        copy_version: etag(document, &replica.state().replica_table),
+        copy_version: etag(document, replica.state().replica_table()),
         age_ms: age_ms(replica, document, now)?,
         since_ms: now.mono_ms(),
         ttl_ms: written.ttl_ms.min(TTL_MAX.as_millis() as u64),
@@ -148,7 +148,7 @@ fn age_ms(replica: &Replica, document: &Document, now: Now) -> Option<u64> {
 }
 
 fn field(replica: &Replica, document: &Document, name: &str) -> Option<Json> {
-    match FieldValue::of(document, name, replica.schemas().of(COLLECTION).0, &replica.state().replica_table) {
+    match FieldValue::of(document, name, replica.schemas().of(COLLECTION).0, replica.state().replica_table()) {
         FieldValue::Plain(value) => Some(value),
         FieldValue::Missing | FieldValue::Contested => None,
     }

@@ -82,7 +82,7 @@ impl Invalidation {
 /// A digest of the invalidations that this node has for an entry. Nodes with the same invalidations compute the same
 /// digest.
 pub(super) fn digest(replica: &Replica, key: &Key, tags: &[String]) -> u64 {
-    let versions = documents(replica, key, tags).map(|document| etag(document, &replica.state().replica_table));
+    let versions = documents(replica, key, tags).map(|document| etag(document, replica.state().replica_table()));
     versions
         .filter(|version| *version != 0)
         .fold(0, |digest, version| xxh3_64_with_seed(&version.to_le_bytes(), digest))

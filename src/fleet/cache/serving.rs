@@ -208,7 +208,7 @@ impl<H: Host> Cache<H> {
             }
             memory.counted.misses += 1;
             let lease = FillLease(self.host.draw().0);
-            let began = memory.fills.begin(key, lease, length_ms, &replica.state().clock, now.mono_ms());
+            let began = memory.fills.begin(key, lease, length_ms, replica.state().clock(), now.mono_ms());
             Ok(if began { Lookup::Fill(lease) } else { Lookup::Full })
         })
     }

@@ -166,7 +166,7 @@ fn is_gone(here: &Replica, gone: &ReplicaId) -> bool {
     }
     // A replica's first write records its id in the member document of its node. So `gone` has been replaced if this
     // node has a write of `gone`, but the member document names another replica.
-    let is_known = here.state().replica_table.slot(gone).is_some_and(|slot| here.state().clock.get(slot) > 0);
+    let is_known = here.state().replica_table().slot(gone).is_some_and(|slot| here.state().clock().get(slot) > 0);
     let view = here.view(&format!("{}/{}", member::COLLECTION, gone.node));
     let runs_as = view.and_then(|view| view.fields.get("replica")?.as_str()?.parse::<ReplicaId>().ok());
     let is_earlier = is_known && runs_as.is_some_and(|runs_as| runs_as != *gone);

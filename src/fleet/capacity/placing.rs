@@ -357,7 +357,7 @@ fn capacity_in(replica: &Replica, worker: &str, address: &Address) -> Result<(Ca
     let missing = || CapacityError::NoWorker(worker.to_owned());
     let document = replica.state().document(address.as_str()).ok_or_else(missing)?;
     let view = replica.documents().show(address.as_str(), document).ok_or_else(missing)?;
-    let version = published(document, &replica.state().replica_table, ESCROW).map_or(0, |decided| decided.version);
+    let version = published(document, replica.state().replica_table(), ESCROW).map_or(0, |decided| decided.version);
     Ok((Capacity::of(worker, &view.fields, !replica.membership().has_quorum())?, version))
 }
 

@@ -126,7 +126,7 @@ pub fn own(replica: &Replica, mut writes: Vec<(Address, Write)>) -> Vec<(Address
 /// An instance belongs to the node that has written its definition.
 fn owners(replica: &Replica, document: &Document) -> impl Iterator<Item = NodeId> {
     let entries = document.cells_of("spec").flat_map(|cell| cell.valued());
-    entries.map(|entry| replica.state().replica_table.id(entry.dot.slot()).node)
+    entries.map(|entry| replica.state().replica_table().id(entry.dot.slot()).node)
 }
 
 /// The address of its document.

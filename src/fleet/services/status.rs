@@ -108,12 +108,12 @@ impl Record {
             let cell = document.cell(&CellKey { field: REPORTS, tag: FieldKind::Map.tag(), sub: &sub }.encode())?;
             let age_ms = replica.arrivals().cell_age_ms(cell, now)?;
             // A copy of an old report would look fresh. So a report counts only if its own node wrote it.
-            let mut writers = cell.valued().map(|entry| replica.state().replica_table.id(entry.dot.slot()));
+            let mut writers = cell.valued().map(|entry| replica.state().replica_table().id(entry.dot.slot()));
             if !writers.all(|writer| replica.members().get(&writer.node).is_none_or(|member| member.name == node)) {
                 return None;
             }
             let newest = cell.valued().max_by_key(|entry| entry.at).filter(|_| report.stands);
-            let writer = newest.map(|entry| *replica.state().replica_table.id(entry.dot.slot()));
+            let writer = newest.map(|entry| *replica.state().replica_table().id(entry.dot.slot()));
             standing.extend(writer.map(|writer| (node.clone(), (writer, age_ms))));
             let off_work_ms = writer.and_then(|writer| replica.membership().off_work_ms(&writer, now));
             Some((node, (report, off_work_ms.map_or(age_ms, |ms| ms.min(age_ms)))))
@@ -223,7 +223,7 @@ fn has_check(document: &Document) -> bool {
 /// Reads one field. Every node reads every report, so this avoids decoding the events each time.
 fn field<'a>(replica: &'a Replica, address: &Address, name: &str) -> Option<(&'a Document, Json)> {
     let document = replica.state().document(address.as_str()).filter(|document| exists(document))?;
-    let value = match FieldValue::of(document, name, builtin(COLLECTION)?, &replica.state().replica_table) {
+    let value = match FieldValue::of(document, name, builtin(COLLECTION)?, replica.state().replica_table()) {
         FieldValue::Missing => None,
         FieldValue::Plain(value) => Some(value),
         FieldValue::Contested => replica.view(address.as_str())?.fields.remove(name),

@@ -42,7 +42,7 @@ impl Members {
         let members: Vec<_> = replica.members().current().collect();
         let newest = newest(&replica, self.node.id());
         // Each start of a node creates a replica. So several replicas can share the column of one member.
-        let table = &replica.state().replica_table;
+        let table = replica.state().replica_table();
         let column_of = |slot| members.binary_search_by_key(&table.id(slot).node, |&(id, _)| *id).ok();
         // Returns the writes after a clock: for each member, and for all former members together. An old report says
         // nothing about the writes that came later.
@@ -117,7 +117,7 @@ fn lacks_old_writes(replica: &Replica, now: Now) -> bool {
     replica.peers().iter().filter(|(id, _)| replica.members().is_present(id)).any(|(_, peer)| {
         let awaited = peer.established().and_then(|link| link.syncing.as_ref());
         let (since_ms, clock) = awaited.map_or((peer.reported_ms, &peer.durable), |(at_ms, clock)| (*at_ms, clock));
-        now.mono_ms() >= since_ms + BEHIND_MS && !replica.state().clock.covers_all(clock)
+        now.mono_ms() >= since_ms + BEHIND_MS && !replica.state().clock().covers_all(clock)
     })
 }
 
@@ -132,14 +132,14 @@ fn last_contact_ms(replica: &Replica, id: &NodeId, now: Now) -> Option<u64> {
 /// The writes that a member has, as far as the node `own` knows.
 fn clock_of<'r>(replica: &'r Replica, own: NodeId, id: &NodeId) -> Option<&'r Clock> {
     if *id == own {
-        return Some(&replica.state().clock);
+        return Some(replica.state().clock());
     }
     replica.peers().get(id).map(|peer| &peer.durable).filter(|clock| !clock.is_empty() && !is_unlinked(replica, id))
 }
 
 /// The writes that at least one member has.
 fn newest(replica: &Replica, own: NodeId) -> Clock {
-    let mut newest = replica.state().clock.clone();
+    let mut newest = replica.state().clock().clone();
     replica.members().present().filter_map(|id| clock_of(replica, own, &id)).for_each(|clock| newest.join(clock));
     newest
 }

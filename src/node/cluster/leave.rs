@@ -68,7 +68,7 @@ impl Members {
 async fn stop_when_confirmed(inner: &Runtime) -> Result<(), ClusterError> {
     inner.leave_calls.fetch_add(1, Ordering::SeqCst);
     // A write checks `leave_calls` under the replica's lock. So this clock covers each write that was not refused.
-    let last = inner.replica.read().state().clock.clone();
+    let last = inner.replica.read().state().clock().clone();
     let is_confirmed = || {
         let replica = inner.replica.read();
         let has_all = |id: &NodeId| replica.peers().get(id).is_some_and(|peer| peer.durable.covers_all(&last));

@@ -91,7 +91,7 @@ impl<'a> Before<'a> {
         };
         let document = replica.state().document(name).filter(|_| !is_dispute(name))?;
         let is_named = |field: &str| self.schema.names(field).any(|name| patch.contains_key(name));
-        let view = DocumentView::of_fields(document, self.schema, &replica.state().replica_table, &is_named)?;
+        let view = DocumentView::of_fields(document, self.schema, replica.state().replica_table(), &is_named)?;
         view.siblings.is_empty().then_some(view)
     }
 }

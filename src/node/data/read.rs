@@ -119,7 +119,7 @@ impl DataNode {
     /// the replica's lock.
     pub(crate) fn warm(&self, name: &str) {
         let replica = self.inner.replica.read();
-        let replica_table = &replica.state().replica_table;
+        let replica_table = replica.state().replica_table();
         let Some(document) = replica.state().document(name).filter(|document| is_cold(document, replica_table)) else {
             return;
         };
@@ -146,7 +146,7 @@ impl Copied {
             document: document.clone(),
             schema: replica.schemas().of(collection).0.clone(),
             schema_hash: replica.schemas().hash(collection),
-            replica_table: replica.state().replica_table.clone(),
+            replica_table: replica.state().replica_table().clone(),
         }
     }
 
@@ -158,7 +158,7 @@ impl Copied {
 
 /// Copies a document if it is slow to read. Returns `None` for all other documents.
 pub(crate) fn copy_if_large(replica: &Replica, name: &str, document: &Document) -> Option<Copied> {
-    let takes_long = document.live_bytes() > BYTES_AT_ONCE || is_cold(document, &replica.state().replica_table);
+    let takes_long = document.live_bytes() > BYTES_AT_ONCE || is_cold(document, replica.state().replica_table());
     takes_long.then(|| Copied::new(replica, name, document))
 }
 
@@ -333,7 +333,7 @@ fn show_merged(replica: &Replica, name: &str, document: &Document, merged: Docum
 /// A hash of the document's entries and of the schema that they are read with.
 fn held(replica: &Replica, name: &str, document: &Document) -> u64 {
     let schema = replica.schemas().hash(collection_of(name));
-    document::etag(document, &replica.state().replica_table).wrapping_add(schema)
+    document::etag(document, replica.state().replica_table()).wrapping_add(schema)
 }
 
 /// Identifies the content that readers get: the entries of the document, its schema, and the resolved values of

@@ -34,7 +34,7 @@ impl Cluster {
             let has = if is_self { own } else { replica.membership().reported_of_us(id) };
             // A quiet member reports rarely. Its report says nothing about later writes.
             let reported_ms = replica.peers().get(id).map(|it| it.durable_at_ms(now)).filter(|ms| *ms < now.mono_ms());
-            let slot = state.replica_table.slot(&replica.id());
+            let slot = state.replica_table().slot(&replica.id());
             let due = reported_ms.zip(slot).map_or(own, |(at_ms, slot)| replica.arrivals().seq_at(slot, at_ms));
             MemberView {
                 node: id.to_string(),

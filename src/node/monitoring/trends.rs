@@ -44,7 +44,7 @@ pub(crate) async fn sample(monitor: Arc<Monitor>) {
         if monitor.node.lacks_data().is_some() {
             continue;
         }
-        let (clock, now) = (monitor.node.look(|replica| replica.state().clock.clone()), Instant::now());
+        let (clock, now) = (monitor.node.look(|replica| replica.state().clock().clone()), Instant::now());
         let Some((then, before)) = previous.replace((now, clock.clone())) else { continue };
         let write_rate = lacked(&before, &clock, None) as f64 / now.duration_since(then).as_secs_f64();
         let sample = measure(&monitor, write_rate.round() as u64);
@@ -71,7 +71,7 @@ fn measure(monitor: &Monitor, write_rate: u64) -> TrendSample {
 /// The most writes that this node or a linked member lacks. The whole table of the lag would cost too much.
 fn largest_lag(replica: &Replica, now: Now) -> u64 {
     let (state, mut linked) = (replica.state(), Vec::new());
-    let mut newest = state.clock.clone();
+    let mut newest = state.clock().clone();
     for (id, peer) in replica.peers().iter() {
         // A member that has been off for a week would hide the lag of all others.
         let is_connected = peer.liveness != Liveness::Down && replica.members().is_present(id);
@@ -79,11 +79,11 @@ fn largest_lag(replica: &Replica, now: Now) -> u64 {
         if is_connected && is_recent && !peer.durable.is_empty() {
             newest.join(&peer.durable);
             // A member's writes can arrive before its next report. But it has everything that its process wrote.
-            linked.push((&peer.durable, peer.replica.and_then(|own| state.replica_table.slot(&own))));
+            linked.push((&peer.durable, peer.replica.and_then(|own| state.replica_table().slot(&own))));
         }
     }
     let lags = linked.into_iter().map(|(clock, own)| lacked(clock, &newest, own));
-    lags.fold(lacked(&state.clock, &newest, None), u64::max)
+    lags.fold(lacked(state.clock(), &newest, None), u64::max)
 }
 
 /// The number of writes in `newest` that `clock` lacks, without those of the replica `except`.

@@ -49,7 +49,7 @@ pub(crate) fn skip(store: &Loaded, joins: bool) -> Result<(), RunError> {
 
 /// Checks that the store is empty. Returns `None` if an earlier start has done the restore.
 pub(crate) fn check_empty(checkpoint: Checkpoint, store: &Loaded) -> Result<Option<Checkpoint>, RunError> {
-    if store.cluster.is_none() && store.state.replica_table.is_empty() {
+    if store.cluster.is_none() && store.state.replica_table().is_empty() {
         return Ok(Some(checkpoint));
     }
     match store.log.restored_from {

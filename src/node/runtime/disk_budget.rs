@@ -80,7 +80,7 @@ impl Relief {
             self.awaited_floor = node.with_replica(|replica, now| replica.drop_removal_records(now)).ok();
         }
         let is_clean =
-            self.awaited_floor.take_if(|floor| node.replica.read().state().floor.covers_all(floor)).is_some();
+            self.awaited_floor.take_if(|floor| node.replica.read().state().floor().covers_all(floor)).is_some();
         // The deletions may have come before a restart.
         let shrinks = is_clean || self.peak_bytes.is_none() && is_short;
         self.peak_bytes = Some(if has_halved { bytes } else { self.peak_bytes.unwrap_or(0).max(bytes) });

@@ -95,7 +95,7 @@ impl<'a> LastFlush<'a> {
     fn begin(runtime: &'a Runtime) -> Option<Self> {
         runtime.stopping.send_replace(true);
         runtime.with_replica(|replica, now| replica.stop_counting(now)).ok()?;
-        let started = runtime.with_replica(|replica, now| (replica.flush_store(now), replica.state().clock.clone()));
+        let started = runtime.with_replica(|replica, now| (replica.flush_store(now), replica.state().clock().clone()));
         started.ok().map(|(commit, clock)| Self { runtime, commit, clock })
     }
 

@@ -104,14 +104,14 @@ pub(super) fn decision_of(id: &str, cx: &Context<'_>) -> Option<Map<String, Json
 fn newest_of(name: &str, cx: &Context<'_>) -> Option<(Dot, HybridTime)> {
     let entries = cx.documents.state.document(name)?.cells().flat_map(|cell| cell.entries());
     let rank = |entry: &crate::document::cell::EntryRef<'_>| {
-        (entry.at, *cx.documents.state.replica_table.id(entry.dot.slot()), entry.dot.seq())
+        (entry.at, *cx.documents.state.replica_table().id(entry.dot.slot()), entry.dot.seq())
     };
     entries.max_by_key(rank).map(|entry| (entry.dot, entry.at))
 }
 
 /// The node that last wrote this document.
 pub(super) fn writer_of(name: &str, cx: &Context<'_>) -> Option<NodeId> {
-    newest_of(name, cx).map(|(dot, _)| cx.documents.state.replica_table.id(dot.slot()).node)
+    newest_of(name, cx).map(|(dot, _)| cx.documents.state.replica_table().id(dot.slot()).node)
 }
 
 /// Returns a mark for the state just before the latest transaction that wrote `names[0]`.
@@ -124,9 +124,9 @@ pub(super) fn mark_before(names: &[&str], cx: &Context<'_>) -> Option<Mark> {
     let entries = documents.flat_map(|document| document.cells()).flat_map(|cell| cell.entries());
     let same = entries.filter(|entry| entry.at == at && entry.dot.slot() == newest.slot());
     let first = same.map(|entry| entry.dot.seq()).min()?;
-    let clock = cx.documents.state.clock.iter().map(|(slot, seq)| {
+    let clock = cx.documents.state.clock().iter().map(|(slot, seq)| {
         let seq = if slot == newest.slot() { seq.min(first - 1) } else { seq };
-        (*cx.documents.state.replica_table.id(slot), seq)
+        (*cx.documents.state.replica_table().id(slot), seq)
     });
     // One row too many is enough to make the mark leave out its clock.
     let clock = clock.filter(|(_, seq)| *seq > 0).take(MARK_REPLICAS_MAX + 1);

@@ -224,7 +224,7 @@ fn document_of(saved: Vec<Saved>, state: &State) -> std::result::Result<Document
     let mut pages = Vec::with_capacity(saved.len());
     for (saved, id) in saved.into_iter().zip(0..) {
         let Saved::Page(mut page) = saved else { return Err("a page is missing".into()) };
-        let is_known = |dot: Dot| state.clock.covers(dot) && dot.slot().index() < state.replica_table.len();
+        let is_known = |dot: Dot| state.clock().covers(dot) && dot.slot().index() < state.replica_table().len();
         if !page.cells().flat_map(|cell| cell.entries()).all(|entry| is_known(entry.dot)) {
             return Err("a dot is beyond the clock".into());
         }

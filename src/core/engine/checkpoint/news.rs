@@ -35,7 +35,7 @@ impl Seen {
         let has_news = |name: &str| state.document(name).is_some_and(|it| is_news(name, it, &self.clock, schemas));
         let changed = self.position.and_then(|position| state.change_log.since(position));
         let found = changed.is_none_or(|mut names| counts_differ || names.any(|name| has_news(name)));
-        let (log, clock) = (&mut state.change_log, state.clock.clone());
+        let (log, clock) = (&mut state.change_log, state.clock().clone());
         *self = Seen { ops: log.count_ops(&clock), position: Some(log.cut()), clock, documents, removals };
         found
     }

@@ -239,7 +239,7 @@ impl<'a> Documents<'a> {
 
     fn detect_in_hidden(&self, name: &str, document: &Document) -> Detection {
         let collection = collection_of(name);
-        let lost = LostEdits::of(collection, document, self.schemas.of(collection).0, &self.state.replica_table);
+        let lost = LostEdits::of(collection, document, self.schemas.of(collection).0, self.state.replica_table());
         let conflicts = of_deletion(name, lost).into_iter().map(Arc::new).collect();
         Detection { conflicts, steps: STEPS_PER_BYTE * document.live_bytes() as u64, ..Detection::default() }
     }

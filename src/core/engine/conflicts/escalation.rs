@@ -70,7 +70,7 @@ impl<'a> Documents<'a> {
         }
         let age_ms = |sibling: &Sibling| {
             let (replica, seq) = sibling.dot.rsplit_once(':')?;
-            let dot = Dot::new(self.state.replica_table.slot(&replica.parse().ok()?)?, seq.parse().ok()?);
+            let dot = Dot::new(self.state.replica_table().slot(&replica.parse().ok()?)?, seq.parse().ok()?);
             Some(arrivals.op_age_ms(dot, HybridTime::from_ms(sibling.at), now))
         };
         conflict.siblings.iter().filter_map(age_ms).min()

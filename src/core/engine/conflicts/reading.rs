@@ -52,7 +52,7 @@ impl<'a> Documents<'a> {
 
     /// A document with merged fields, before its conflicts are resolved.
     pub fn merged(&self, name: &str, document: &Document) -> Option<DocumentView> {
-        let view = DocumentView::of(document, self.schemas.of(collection_of(name)).0, &self.state.replica_table)?;
+        let view = DocumentView::of(document, self.schemas.of(collection_of(name)).0, self.state.replica_table())?;
         Some(dispute::expand(name, view))
     }
 
@@ -82,7 +82,7 @@ impl<'a> Documents<'a> {
         let collection = collection_of(name);
         if self.config.planted(Mutant::ResolvedByArrival) {
             let slot = |sibling: &Sibling| {
-                self.state.replica_table.iter().position(|(_, id)| id.to_string() == sibling.replica)
+                self.state.replica_table().iter().position(|(_, id)| id.to_string() == sibling.replica)
             };
             view.siblings.values_mut().for_each(|siblings| siblings.sort_by_key(slot));
         }

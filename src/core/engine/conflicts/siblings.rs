@@ -73,7 +73,7 @@ impl Conflicts {
 
     /// Records the edits of a `text` or `json` field that lost against its removal.
     fn enter_edits(&mut self, name: &str, field: &str, cx: &mut Context<'_>) {
-        let (schema, replica_table) = (cx.schemas.of(collection_of(name)).0, &cx.state.replica_table);
+        let (schema, replica_table) = (cx.schemas.of(collection_of(name)).0, cx.state.replica_table());
         let Some(document) = cx.state.document(name).map(|document| schema.gather(document)) else { return };
         let seen = reading::cells(&document, schema.names(field).next().unwrap_or(field), replica_table);
         let field = &*path::join(schema.current_name(field), None);
@@ -148,7 +148,7 @@ impl<'a> Documents<'a> {
     }
 
     fn entry_of(&self, sibling: &NewSibling, now: Now) -> Option<Entry> {
-        let replica_table = &self.state.replica_table;
+        let replica_table = self.state.replica_table();
         let key = CellKey::decode(&sibling.key)?;
         let name = self.schemas.of(collection_of(&sibling.document)).0.current_name(key.field);
         let (kind, field) = match FieldKind::from_tag(key.tag)? {
@@ -191,7 +191,7 @@ impl<'a> Documents<'a> {
 
     /// The JSON value that `sibling` wrote. `None` if the merged value contains all of it.
     fn overruled_json(&self, sibling: &NewSibling, field: &str) -> Option<Json> {
-        let replica = *self.state.replica_table.id(sibling.dot.slot());
+        let replica = *self.state.replica_table().id(sibling.dot.slot());
         let entry = Live { dot: sibling.dot, replica, at: sibling.at, value: &sibling.value };
         let version =
             json::read(&Cells { snapshots: State { live: smallvec![entry], ..State::default() }, ..Cells::default() })?;
@@ -204,7 +204,7 @@ impl<'a> Documents<'a> {
         let (document, key) = (self.state.document(&sibling.document)?, CellKey::decode(&sibling.key)?);
         let names = self.schemas.of(collection_of(&sibling.document)).0.names(key.field);
         let cells = names.filter_map(|field| document.cell(&CellKey { field, ..key }.encode()));
-        let rank = |entry: &EntryRef<'_>| (entry.at, *self.state.replica_table.id(entry.dot.slot()), entry.dot.seq());
+        let rank = |entry: &EntryRef<'_>| (entry.at, *self.state.replica_table().id(entry.dot.slot()), entry.dot.seq());
         let value =
             |entry: &EntryRef<'_>| entry.value.and_then(|bytes| Value::decode(bytes).ok()).unwrap_or(Value::Null);
         let by_value = |a: &EntryRef<'_>, b: &EntryRef<'_>| Value::compare(&value(a), &value(b));

@@ -87,12 +87,12 @@ impl Consensus {
             return None;
         }
         let document = register.strip_prefix(GUARD).and_then(|name| cx.state.document(name));
-        Some(document.map(|document| Fields::published(document, &cx.state.replica_table)).unwrap_or_default())
+        Some(document.map(|document| Fields::published(document, cx.state.replica_table())).unwrap_or_default())
     }
 
     /// True if a document of this node may be older than a register that was freed.
     pub(super) fn is_behind(&self, cx: &Context<'_>) -> bool {
-        !cx.state.clock.covers_all(&self.freed.clock) && !cx.planted(Mutant::OldDocumentTrusted)
+        !cx.state.clock().covers_all(&self.freed.clock) && !cx.planted(Mutant::OldDocumentTrusted)
     }
 }
 

@@ -21,7 +21,7 @@ pub fn unpublished(name: &str, fields: &Fields, state: &State) -> Vec<PlannedOp>
     let Some(document) = state.document(name).filter(|document| exists(document)) else { return Vec::new() };
     let planned = fields.iter().filter_map(|(field, decided)| {
         let decided = Decided { version: decided.version, value: decided.value.as_deref() };
-        plan_decided(document, &state.replica_table, field, &decided)
+        plan_decided(document, state.replica_table(), field, &decided)
     });
     planned.collect()
 }

@@ -235,7 +235,7 @@ impl Consensus {
 
     /// Before a member reports a version of the voters, it writes this version and all its earlier ops to its disk.
     fn earlier(&self, version: u64, cx: &Context<'_>) -> Option<Earlier> {
-        let mut clock = cx.state.clock.clone();
+        let mut clock = cx.state.clock().clone();
         for node in cx.members.present().filter(|node| *node != self.id.node && !cx.overview.away.contains(node)) {
             clock.join(&cx.peers.get(&node).filter(|peer| peer.voters >= version)?.durable);
         }
@@ -251,7 +251,7 @@ impl Consensus {
             Some(document) if exists(document) => {
                 let is_published = |(field, decided): (&str, &Decided)| {
                     let decided = quorum::Decided { version: decided.version, value: decided.value.as_deref() };
-                    plan_decided(document, &cx.state.replica_table, field, &decided).is_none()
+                    plan_decided(document, cx.state.replica_table(), field, &decided).is_none()
                 };
                 decided_cells(document).all(|(_, cell)| is_covered(cell)) && guard.fields.iter().all(is_published)
             }
@@ -262,7 +262,7 @@ impl Consensus {
                 };
                 // The removal records may be gone already. The collection floor covers all dropped records.
                 self.sweep.earlier.as_ref().is_some_and(is_deleted)
-                    && settled.covers_all(&cx.state.floor)
+                    && settled.covers_all(cx.state.floor())
                     && document.into_iter().flat_map(Document::cells).all(is_covered)
                     && !KEPT.iter().any(|collection| name.starts_with(collection))
             }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::replay::{LoadedLog, Replay, SideRows};
 use super::salvage::Loss;
-use crate::clock::{ClusterId, Dot, HybridTime, Incarnation, NodeId, ReplicaId, Slot};
+use crate::clock::{ClusterId, Dot, Incarnation, NodeId, ReplicaId, Slot};
 use crate::document::batch::check_name;
 use crate::document::codec::{DecodeError, Reader, decode_serde};
 use crate::document::page::Page;
@@ -105,7 +105,7 @@ impl Loaded {
     pub fn has_left(&self, node: &NodeId) -> bool {
         let document = self.state.document(&member::name(*node));
         let schema = builtin(member::COLLECTION).cloned().unwrap_or_default();
-        let view = document.and_then(|document| DocumentView::of(document, &schema, &self.state.replica_table));
+        let view = document.and_then(|document| DocumentView::of(document, &schema, self.state.replica_table()));
         view.map(|view| Member::from_view(&view)).is_some_and(|member| member.left && !member.has_expired())
     }
 
@@ -116,10 +116,10 @@ impl Loaded {
         let prefix = format!("{}/", fence::COLLECTION);
         let names = self.state.names_from(std::ops::Bound::Included(prefix.as_str())).map(|(name, _)| name);
         let fences = names.take_while(|name| name.starts_with(&prefix)).filter_map(|name| {
-            fence::of_view(name, &DocumentView::of(self.state.document(name)?, &schema, &self.state.replica_table)?)
+            fence::of_view(name, &DocumentView::of(self.state.document(name)?, &schema, self.state.replica_table())?)
         });
         let mut discarded = fences.filter(|(replica, fence)| {
-            let seq = self.state.replica_table.slot(replica).map_or(0, |slot| self.state.clock.get(slot));
+            let seq = self.state.replica_table().slot(replica).map_or(0, |slot| self.state.clock().get(slot));
             let is_own = replica.node == *node && self.wrote.contains(&replica.incarnation);
             is_own && fence.state == FenceState::Discarded && fence.bars(seq)
         });
@@ -151,7 +151,7 @@ impl Loaded {
             return Ok(());
         }
         let place = read_batch_key(key)?;
-        if place.0.index() >= self.state.replica_table.len() {
+        if place.0.index() >= self.state.replica_table().len() {
             return Err(DecodeError::Bounds("the replica of a quarantined batch"));
         }
         PortableBatch::decode(&value)?;
@@ -190,14 +190,12 @@ impl Loader {
     pub fn replay(mut self, hooks: Hooks) -> Result<Replay, LoadError> {
         self.end_pages().map_err(|error| LoadError::Inconsistent(error.to_string()))?;
         let state = &mut self.loaded.state;
-        state.finish_join();
-        state.note_clock();
-        state.dirty.written = state.replica_mark();
+        state.finish_load();
         match &self.digest {
             Some(row) if *row != state.digest_row() => Err(LoadError::Inconsistent(
                 "rows are missing or were changed: their digest differs from the stored one".into(),
             )),
-            None if !state.replica_table.is_empty() || state.counts().entries > 0 => {
+            None if !state.replica_table().is_empty() || state.counts().entries > 0 => {
                 Err(LoadError::Inconsistent("the digest row is missing".into()))
             }
             _ => Ok(Replay::new(self.loaded, self.side_rows, hooks)),
@@ -206,27 +204,12 @@ impl Loader {
 
     fn meta(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
         let mut reader = Reader::new(value);
-        let state = &mut self.loaded.state;
         match key {
             CLUSTER => self.loaded.cluster = Some(ClusterId(reader.array()?)),
             b"digest" => self.digest = Some(reader.raw(value.len())?.to_vec()),
-            b"latest" => state.latest = HybridTime(reader.u64()?),
             RESTORED => self.loaded.log.restored_from = Some(String::from_utf8_lossy(reader.raw(value.len())?).into()),
             POSITION => self.loaded.log.next = Some(Header::decode(reader.raw(value.len())?)?),
-            key => {
-                let slot = key.strip_prefix(b"replica/").and_then(|slot| slot.try_into().ok());
-                let slot = Slot(u32::from_be_bytes(slot.ok_or(DecodeError::Bounds("a meta key"))?));
-                let id = ReplicaId::from_bytes(&reader.array()?);
-                let (seq, head_seq, head) = (reader.u64()?, reader.u64()?, reader.array()?);
-                // Rows are in order of slots, so each replica gets its old slot again.
-                if state.intern(id) != Some(slot) || seq > Dot::SEQ_MAX {
-                    return Err(DecodeError::Bounds("a replica's row"));
-                }
-                state.clock.set(slot, seq);
-                state.heads[slot.index()] = (head_seq, head);
-                state.floor.set(slot, reader.u64()?);
-                state.raise_recency(slot, u32::from_le_bytes(reader.array()?));
-            }
+            key => self.loaded.state.load_row(key, &mut reader)?,
         }
         reader.finish()
     }
@@ -238,7 +221,7 @@ impl Loader {
         let page = Page::from_bytes(u32::from_be_bytes(*id), value);
         let page = page.map_err(|_| DecodeError::Bounds("a page"))?;
         let state = &self.loaded.state;
-        let known = |dot: Dot| state.clock.covers(dot) && dot.slot().index() < state.replica_table.len();
+        let known = |dot: Dot| state.clock().covers(dot) && dot.slot().index() < state.replica_table().len();
         if !page.cells().flat_map(|cell| cell.entries()).all(|entry| known(entry.dot)) {
             return Err(DecodeError::Bounds("a dot beyond the clock"));
         }

@@ -117,11 +117,11 @@ struct Commit {
 impl Persistence {
     /// Call this before the first change of `state`.
     pub(in crate::engine) fn new(state: &mut State, log: LoadedLog, node: NodeId, limits: &Limits) -> Self {
-        state.journal.restart(limits.record_bytes);
+        state.restart_journal(limits.record_bytes);
         let next = log.next.map_or(1, |header| header.first);
         let files = log.files.into_iter().filter(|(first, _)| *first < next);
         Self {
-            durable: state.clock.clone(),
+            durable: state.clock().clone(),
             is_paused: log.is_restoring,
             next_ticket: 1,
             running: Vec::new(),
@@ -131,7 +131,7 @@ impl Persistence {
             flush_due_ms: (log.replayed > 0).then_some(0),
             rows: log.rows,
             files: files.map(|(first, bytes)| LogFile { first, bytes, own_seq: 0 }).collect(),
-            earlier: state.clock.iter().filter(|(slot, _)| state.replica_table.id(*slot).node == node).collect(),
+            earlier: state.clock().iter().filter(|(slot, _)| state.replica_table().id(*slot).node == node).collect(),
             needs_space: false,
         }
     }
@@ -168,7 +168,7 @@ impl Persistence {
     fn is_flush_due(&self, cx: &Context<'_>) -> bool {
         self.running.is_empty()
             && (self.current_file_bytes() >= cx.config.limits.flush_bytes
-                || cx.state.dirty.is_full()
+                || cx.state.needs_flush()
                 || self.flush_due_ms.is_some_and(|due_ms| due_ms <= cx.now.mono_ms()))
     }
 
@@ -192,7 +192,7 @@ impl Persistence {
     /// The file for the next commit. `None` if the commit must skip the log.
     fn log_file(&self, cx: &Context<'_>) -> Option<Header> {
         // Log files name their cluster, so the store must learn a new id first.
-        self.header.filter(|header| header.cluster == cx.cluster && cx.state.journal.is_recording())
+        self.header.filter(|header| header.cluster == cx.cluster && cx.state.journal().is_recording())
     }
 
     /// `rows`: the changed rows that are not part of the state.
@@ -203,9 +203,9 @@ impl Persistence {
         info: &FlushInfo<'_>,
         cx: &mut Context<'_>,
     ) {
-        let (number, own_seq) = (self.next, cx.state.clock.get(cx.own.slot));
+        let (number, own_seq) = (self.next, cx.state.clock().get(cx.own.slot));
         let (file, with_flush) = (self.log_file(cx), self.is_flush_due(cx));
-        let mut record = cx.state.journal.restart(cx.config.limits.record_bytes).unwrap_or_default();
+        let mut record = cx.state.restart_journal(cx.config.limits.record_bytes).unwrap_or_default();
         for StoreWrite { tree, key, value } in rows.writes.iter().filter(|_| file.is_some()) {
             Change::Row { tree: *tree, key, value: value.as_deref() }.write(&mut record);
         }
@@ -225,7 +225,7 @@ impl Persistence {
                 (DiskWrite::Flush(Arc::new(Flush { is_commit: true, record: record.bytes, ..flush })), None)
             }
         };
-        let clock = cx.state.clock.clone();
+        let clock = cx.state.clock().clone();
         if cx.config.planted(Mutant::AckBeforeDisk) {
             self.durable = clock.clone();
             cx.out.emit(Event::Durable { seq: own_seq });
@@ -342,8 +342,8 @@ impl Persistence {
     /// stop, so slow the writers down before that. `usize::MAX` if the next commit must skip the log.
     pub fn backlog_bytes(&self, state: &State) -> usize {
         let is_flushing = self.running.iter().any(|running| matches!(running.write, DiskWrite::Flush(_)));
-        match state.journal.is_recording() {
-            true => state.journal_bytes() + if is_flushing { self.current_file_bytes() } else { 0 },
+        match state.journal().is_recording() {
+            true => state.journal().bytes() + if is_flushing { self.current_file_bytes() } else { 0 },
             false => usize::MAX,
         }
     }

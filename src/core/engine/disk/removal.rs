@@ -1,7 +1,6 @@
 //! Deletes removal records once the members have them.
 
 use crate::clock::Clock;
-use crate::engine::Mutant;
 use crate::engine::context::Context;
 use crate::engine::state::State;
 
@@ -36,14 +35,14 @@ impl Collector {
 
     /// True if [`Collector::step`] is due. A clean-up is faster than the store, so it waits for the flushes.
     pub fn has_work(&self, state: &State) -> bool {
-        self.goal.is_some() && !state.dirty.is_full()
+        self.goal.is_some() && !state.needs_flush()
     }
 
     pub fn step(&mut self, cx: &mut Context<'_>) {
         let Some(goal) = &self.goal else { return };
         cx.state.raise_floor_towards(goal, cx.config.limits.visited_at_once / DOCUMENT_COST);
         cx.out.commit.touch();
-        self.goal.take_if(|goal| cx.state.floor.covers_all(goal));
+        self.goal.take_if(|goal| cx.state.floor().covers_all(goal));
     }
 }
 
@@ -51,24 +50,17 @@ impl Collector {
 fn next_floor(durable: &Clock, cx: &mut Context<'_>) -> Option<Clock> {
     let overview = cx.membership.overview();
     let (records, state) = (cx.state.counts().removal_records, &mut *cx.state);
-    if cx.config.planted(Mutant::EndedReplicaForgotten) {
-        let stable = &overview.stable;
-        let ended = stable.iter().find(|(slot, _)| *slot != cx.own.slot && state.is_superseded(*slot, stable));
-        ended.into_iter().for_each(|(slot, _)| state.clock.set(slot, 0));
-    }
-    let lacked = || overview.cleanup.differences(&state.floor).filter(|(_, _, floor)| *floor == 0);
+    state.plant_forgotten_replica(&overview.stable, cx.own.slot);
+    let lacked = || overview.cleanup.differences(state.floor()).filter(|(_, _, floor)| *floor == 0);
     if records == 0 && lacked().nth(FLOOR_LAG_REPLICAS).is_none() {
         return None;
     }
-    if cx.config.planted(Mutant::PrunedTooEarly) {
-        let kept = state.floor.clone();
-        state.raise_floor(durable);
-        state.floor = kept;
+    if state.plant_early_pruning(durable) {
         return None;
     }
     let forced = records > cx.config.limits.removal_records;
     let floor = if forced { durable } else { &overview.cleanup };
-    if state.floor.covers_all(floor) {
+    if state.floor().covers_all(floor) {
         return None;
     }
     cx.out.tally.floors_raised += 1;

@@ -7,17 +7,13 @@
 use std::collections::BTreeMap;
 
 use super::load::{LoadError, Loaded};
-use crate::clock::{Dot, ReplicaId};
-use crate::document::batch::{Batch, FullIds, chain};
 use crate::document::codec::DecodeError;
-use crate::document::{CellRef, EntryRef};
 use crate::engine::Mutant;
 use crate::engine::hooks::Hooks;
-use crate::engine::rows::journal::{Change, PortableBatch};
+use crate::engine::rows::journal::Change;
 use crate::engine::rows::keys::RESTORED;
 use crate::engine::rows::log::{Contents, Header, RecordCipher};
 use crate::engine::rows::persist::{StoreWrite, Tree};
-use crate::engine::state::State;
 
 /// The rows of the trees that are not part of the state.
 pub(super) type SideRows = BTreeMap<(Tree, Vec<u8>), Vec<u8>>;
@@ -146,71 +142,19 @@ impl Replay {
         let state = &mut self.loaded.state;
         for change in Change::read_all(record) {
             let change = change?;
-            if !matches!(change, Change::Cell { .. }) {
-                state.index_added();
-            }
+            state.replay(&change)?;
             match change {
-                Change::Replica(id) => _ = state.intern(id),
-                Change::Batch { replica, previous, batch } => state.replay_batch(&replica, &previous, batch)?,
-                Change::Cell { document, key, dropped, added } => state.replay_cell(document, key, dropped, added)?,
-                Change::Joined { last, head, latest } => {
-                    state.latest = state.latest.max(latest);
-                    *state.heads.get_mut(last.slot().index()).ok_or(UNKNOWN_REPLICA)? = head;
-                    state.clock.set(last.slot(), last.seq());
-                }
-                Change::Repaired => {}
-                Change::Floor(floor) => state.raise_floor(&floor),
                 Change::Row { tree, key, value } => {
                     let write = StoreWrite { tree, key: key.to_vec(), value: value.map(<[u8]>::to_vec) };
                     write.apply_to(&mut self.rows);
                     self.loaded.log.rows.push(write);
                 }
                 Change::End { checksum, .. } => self.checksum = Some(checksum),
+                _ => {}
             }
         }
         // These changes were reported before the restart.
         state.take_changed();
-        Ok(())
-    }
-}
-
-const UNKNOWN_REPLICA: DecodeError = DecodeError::Bounds("a replica that is not in the table");
-
-impl State {
-    fn replay_batch(
-        &mut self,
-        id: &ReplicaId,
-        previous: &[u8; 32],
-        batch: PortableBatch<'_>,
-    ) -> Result<(), DecodeError> {
-        let PortableBatch { first, count, signature, ops } = batch;
-        let replica = self.replica_table.slot(id).ok_or(UNKNOWN_REPLICA)?;
-        if first != self.clock.get(replica) + 1 {
-            return Err(DecodeError::Bounds("the first seq of a batch"));
-        }
-        let batch = Batch { replica, first, count, signature, ops };
-        for (op, seq) in batch.read_ops(FullIds { replica_table: &self.replica_table })?.iter().zip(first..) {
-            self.apply(Dot::new(replica, seq), op);
-        }
-        self.clock.set(replica, batch.last());
-        self.heads[replica.index()] = (batch.last(), chain(previous, id, first, count, ops));
-        Ok(())
-    }
-
-    fn replay_cell(&mut self, document: &str, key: &[u8], dropped: &[u8], added: &[u8]) -> Result<(), DecodeError> {
-        let added = CellRef { key, packed: added };
-        if added.entries().any(|entry| entry.dot.slot().index() >= self.replica_table.len()) {
-            return Err(UNKNOWN_REPLICA);
-        }
-        let stays = |entry: &EntryRef<'_>| !dropped.as_chunks().0.contains(&entry.dot.0.to_le_bytes());
-        let at = self.find_or_create(document);
-        self.change_cell(at, key, |old, packed| {
-            let mut entries: Vec<_> = CellRef { key, packed: old }.entries().filter(stays).collect();
-            entries.extend(added.entries());
-            entries.sort_by_key(|entry| entry.dot);
-            entries.iter().for_each(|entry| entry.encode_into(packed));
-        });
-        self.release_if_empty(at);
         Ok(())
     }
 }

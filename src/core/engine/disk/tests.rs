@@ -7,6 +7,7 @@ use crate::clock::ClusterId;
 use crate::document::{Address, Write};
 use crate::engine::paxos::BallotMessage;
 use crate::engine::rows::persist::DiskWrite;
+use crate::engine::state::State;
 use crate::engine::test_cluster::{TestCluster, load, load_with};
 use crate::engine::{Awaited, Limits, Loaded};
 
@@ -21,7 +22,7 @@ fn a_write_is_one_append_and_reaches_the_store_within_a_minute() {
     world.put(0, "vms/1", json!({"a": 1}));
     assert!(matches!(world.nodes[0].pending.make_contiguous(), [(_, DiskWrite::Append(_))]));
     world.sync(0);
-    assert_eq!(world.replica(0).disk().durable(), &world.replica(0).state().clock);
+    assert_eq!(world.replica(0).disk().durable(), world.replica(0).state().clock());
     assert!(!load(&world.disk(0)).unwrap().state.is_visible("vms/1"));
     world.run(60_200);
     assert!(load(&world.disk(0)).unwrap().state.is_visible("vms/1"));
@@ -38,9 +39,10 @@ fn a_replay_restores_batches_catch_ups_and_the_collection_floor() {
     world.heal();
     world.settle();
     let (live, loaded) = (world.replica(1).state(), load_with(&world.disk(1), &world.nodes[1].log).unwrap());
-    assert!(loaded.log.replayed > 0 && !live.floor.is_empty());
+    assert!(loaded.log.replayed > 0 && !live.floor().is_empty());
     let state = loaded.state;
-    assert_eq!((state.checksum(), &state.heads, &state.floor), (live.checksum(), &live.heads, &live.floor));
+    let heads = |state: &State| Vec::from_iter(state.replica_table().iter().map(|(slot, _)| state.head(slot)));
+    assert_eq!((state.checksum(), heads(&state), state.floor()), (live.checksum(), heads(live), live.floor()));
 }
 
 #[test]
@@ -65,7 +67,7 @@ fn a_stuck_store_limits_the_log_and_the_journal() {
             let (ticket, write) = world.nodes[0].pending.remove(at).unwrap();
             world.complete(0, ticket, write);
         }
-        assert!(world.replica(0).state().journal_bytes() <= 8_192);
+        assert!(world.replica(0).state().journal().bytes() <= 8_192);
     }
     assert!(world.nodes[0].log.values().map(Vec::len).sum::<usize>() <= 5 * 4_096);
     world.sync(0);
@@ -78,7 +80,7 @@ fn commits_use_the_log_again_as_soon_as_the_redo_file_is_synced() {
     let mut world = TestCluster::with_limits(1, Limits { record_bytes: 2_048, ..Limits::default() });
     world.slow_disks = true;
     let is_durable =
-        |world: &TestCluster| world.replica(0).disk().durable().covers_all(&world.replica(0).state().clock);
+        |world: &TestCluster| world.replica(0).disk().durable().covers_all(world.replica(0).state().clock());
     world.put(0, "a/large", json!({"v": "x".repeat(4_000)}));
     let (ticket, flush) = world.nodes[0].pending.pop_front().unwrap();
     assert!(matches!(flush, DiskWrite::Flush(_)) && !is_durable(&world));
@@ -197,7 +199,7 @@ fn the_creator_of_a_cluster_has_the_data_after_a_crash_before_its_first_op() {
     world.nodes[0].replica.found(ClusterId([7; 16]), now);
     world.carry_out(0);
     let loaded = load_with(&world.disk(0), &world.nodes[0].log).unwrap();
-    assert!(loaded.state.clock.is_empty() && loaded.has_data());
+    assert!(loaded.state.clock().is_empty() && loaded.has_data());
 }
 
 #[test]

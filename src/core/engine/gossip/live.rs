@@ -68,7 +68,7 @@ impl Parked {
     /// Enforces a fence. If it discards the later writes of the replica, they no longer wait here.
     pub(in crate::engine) fn on_fence(&mut self, replica: ReplicaId, fence: Fence, cx: &mut Context<'_>) {
         let Some(slot) = cx.state.intern(replica) else { return };
-        if cx.fences.enforce(slot, fence, &cx.state.replica_table, cx.peers, cx.out, cx.now) {
+        if cx.fences.enforce(slot, fence, cx.state.replica_table(), cx.peers, cx.out, cx.now) {
             let keys: Vec<_> = self.batches.range((slot, 0)..=(slot, u64::MAX)).map(|(key, _)| *key).collect();
             keys.into_iter().for_each(|key| drop(self.remove(key)));
         }
@@ -141,8 +141,8 @@ impl Parked {
         cx.out.tally.batches_dropped += u64::from(done.is_none());
         // If the author sent this batch after a gap, request the missing batches from the author. A missing superseded
         // dot may still arrive from a third node. If that dot never arrives, the reports of the peers reveal the gap.
-        let is_from_author = cx.state.replica_table.id(batch.replica).node == from;
-        let follows_gap = batch.first > cx.state.clock.get(batch.replica) + 1;
+        let is_from_author = cx.state.replica_table().id(batch.replica).node == from;
+        let follows_gap = batch.first > cx.state.clock().get(batch.replica) + 1;
         if is_from_author && follows_gap && !cx.config.planted(Mutant::NeverAskedAgain) {
             sync.want_pull(from, cx);
         }
@@ -160,10 +160,10 @@ impl Parked {
         let Ok(PortableBatch { first, count, signature, ops }) = PortableBatch::decode(row) else { return };
         let Some(slot) = cx.state.intern(replica).filter(|slot| *slot != cx.own.slot) else { return };
         let batch = Batch { replica: slot, first, count, signature, ops };
-        let names = FullIds { replica_table: &cx.state.replica_table };
+        let names = FullIds { replica_table: cx.state.replica_table() };
         // Drop the batch if one of its ops supersedes an op of an unknown replica, because nobody has that op.
         let Ok(ops) = OpReader::new(&batch, names).collect::<Result<Vec<_>, _>>() else { return };
-        if batch.last() > cx.state.clock.get(slot) {
+        if batch.last() > cx.state.clock().get(slot) {
             self.park(cx.own.id.node, &batch, &ops, sync, cx);
         }
     }
@@ -172,11 +172,11 @@ impl Parked {
     /// quarantine.
     pub(in crate::engine) fn take_in_released(&mut self, sync: &mut Synchronizer, cx: &mut Context<'_>) {
         for slot in cx.fences.take_released() {
-            let replica = *cx.state.replica_table.id(slot);
+            let replica = *cx.state.replica_table().id(slot);
             // The rows stay on the disk until the clock covers them.
             cx.fences.quarantined(slot).iter().for_each(|row| self.park_stored(replica, row, sync, cx));
             self.unpark(cx);
-            cx.fences.forget_covered(&cx.state.clock, cx.out);
+            cx.fences.forget_covered(cx.state.clock(), cx.out);
             if replica.node != cx.own.id.node {
                 sync.want_pull(replica.node, cx);
             }
@@ -204,12 +204,12 @@ impl Parked {
             }
             for key in keys {
                 let (slot, first) = key;
-                if first > cx.state.clock.get(slot) + 1 {
+                if first > cx.state.clock().get(slot) + 1 {
                     continue;
                 }
                 let Some(parked) = self.remove(key) else { continue };
-                if cx.config.planted(Mutant::ParkedLost) && first == cx.state.clock.get(slot) + 1 {
-                    cx.state.clock.set(slot, first + parked.count as u64 - 1);
+                if cx.config.planted(Mutant::ParkedLost) && first == cx.state.clock().get(slot) + 1 {
+                    cx.state.advance_clock(slot, first + parked.count as u64 - 1);
                     continue;
                 }
                 let batch =
@@ -218,7 +218,7 @@ impl Parked {
                 let Ok(ops) = batch.read_ops(OwnSlots) else { continue };
                 match try_apply(parked.from, &batch, &ops, cx) {
                     Ok(()) => progress = true,
-                    Err(NotYet::Missing) if first == cx.state.clock.get(slot) + 1 => {
+                    Err(NotYet::Missing) if first == cx.state.clock().get(slot) + 1 => {
                         self.insert(key, parked, &cx.config.limits, false);
                     }
                     Err(_) => {}
@@ -242,14 +242,14 @@ fn try_apply(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Contex
     }
     check_signature(from, batch, ops, cx)?;
     ops.iter().zip(dots).for_each(|(op, dot)| apply(dot, op, cx));
-    cx.state.clock.raise(batch.replica, batch.last());
+    cx.state.advance_clock(batch.replica, batch.last());
     on_applied(from, batch, ops, cx);
     Ok(())
 }
 
 /// Forwards a batch along the tree, with the signature of its origin. In a full mesh, nobody forwards.
 fn relay(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) {
-    let origin = cx.state.replica_table.id(batch.replica).node;
+    let origin = cx.state.replica_table().id(batch.replica).node;
     let to = cx.membership.tree().map(|tree| tree.passes_on(Some(&from), &origin)).unwrap_or_default();
     if !to.is_empty() {
         let batch = Batch { ops: &batch.encode_ops(ops, OwnSlots), ..*batch };
@@ -259,7 +259,7 @@ fn relay(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_
 
 /// The seq up to which this node has applied the ops of the batch's replica.
 fn applied_until(batch: &Batch<'_>, cx: &Context<'_>) -> u64 {
-    match cx.state.clock.get(batch.replica) {
+    match cx.state.clock().get(batch.replica) {
         seq if cx.config.planted(Mutant::SkipGap) && batch.first > seq => batch.first - 1,
         seq if cx.config.planted(Mutant::AppliedTwice) && batch.last() <= seq => batch.first - 1,
         seq => seq,
@@ -286,7 +286,7 @@ fn check_author(batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) -> R
 fn may_supersede(own: Dot, op: &OpRef<'_>, cx: &Context<'_>) -> bool {
     let slack = u64::from(cx.config.planted(Mutant::CoversOneMore));
     let is_earlier = |dot: &Dot| dot.slot() == own.slot() && dot.seq() < own.seq();
-    let is_covered = |dot: &Dot| dot.seq() <= cx.state.clock.get(dot.slot()) + slack;
+    let is_covered = |dot: &Dot| dot.seq() <= cx.state.clock().get(dot.slot()) + slack;
     op.supersedes.iter().all(|dot| is_earlier(dot) || is_covered(dot)) || cx.config.planted(Mutant::NoCausalWait)
 }
 
@@ -316,9 +316,9 @@ fn on_applied(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Conte
 /// Appends the batch to its replica's chain. If the author sent the batch, the connection authenticates it, so the
 /// signature is checked later. If another node forwarded the batch, the signature is checked now.
 fn check_signature(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) -> Result<(), NotYet> {
-    let signed = batch.encode_ops(ops, FullIds { replica_table: &cx.state.replica_table });
-    let replica = *cx.state.replica_table.id(batch.replica);
-    let (head_seq, previous) = cx.state.heads[batch.replica.index()];
+    let signed = batch.encode_ops(ops, FullIds { replica_table: cx.state.replica_table() });
+    let replica = *cx.state.replica_table().id(batch.replica);
+    let (head_seq, previous) = cx.state.head(batch.replica);
     let hash = chain(&previous, &replica, batch.first, batch.count, &signed);
     // The signature also covers the previous batch. If this node does not know the hash of that batch, it cannot
     // check the signature. In that case, the chain restarts with the new batch.
@@ -351,7 +351,7 @@ fn observe_stamp(replica: Slot, latest: HybridTime, cx: &mut Context<'_>) {
         let _ = cx.hybrid.observe(latest, latest.ms());
     }
     if !cx.hybrid.observe(latest, cx.now.wall_ms) {
-        let replica = *cx.state.replica_table.id(replica);
+        let replica = *cx.state.replica_table().id(replica);
         let text = (&replica).into();
         let known = |incident: &Incident| matches!(incident, Incident::Skewed { replica, .. } if *replica == text);
         if !cx.out.has_incident(known) {
@@ -364,7 +364,7 @@ fn observe_stamp(replica: Slot, latest: HybridTime, cx: &mut Context<'_>) {
         // Use half the limit, so that a clock near the limit does not raise the incident again and again.
         && latest.ms() <= cx.now.wall_ms + cx.config.max_clock_skew_ms / 2
     {
-        let node = cx.state.replica_table.id(replica).node.to_string();
+        let node = cx.state.replica_table().id(replica).node.to_string();
         cx.out.lift_incidents(
             |incident| matches!(incident, Incident::Skewed { replica, .. } if replica.0.starts_with(&node)),
         );

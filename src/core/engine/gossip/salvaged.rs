@@ -50,7 +50,7 @@ impl Salvaged {
     /// True if the state still lacks some of the recovered batches.
     pub fn is_waiting(&self, state: &State) -> bool {
         self.queues.iter().any(|(replica, rows)| {
-            let applied = state.replica_table.slot(replica).map_or(0, |slot| state.clock.get(slot));
+            let applied = state.replica_table().slot(replica).map_or(0, |slot| state.clock().get(slot));
             rows.back().is_some_and(|row| PortableBatch::decode(row).is_ok_and(|batch| batch.last() > applied))
         })
     }
@@ -82,9 +82,9 @@ fn offer_batch(
     if cx.fences.bars(slot, batch.last()) == Some(FenceState::Discarded) || cx.fences.is_frozen(slot) {
         return true;
     }
-    if batch.first == cx.state.clock.get(slot) + 1 {
+    if batch.first == cx.state.clock().get(slot) + 1 {
         parked.park_stored(replica, row, sync, cx);
         parked.unpark(cx);
     }
-    batch.last() <= cx.state.clock.get(slot)
+    batch.last() <= cx.state.clock().get(slot)
 }

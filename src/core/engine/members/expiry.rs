@@ -201,7 +201,7 @@ mod tests {
         world.edit(0, "notes/a", Edit::Set { field: "n".into(), value: json!(1) });
         world.run(60_000);
         let (writer, stable) = (world.replica(0), world.replica(0).membership().stable());
-        assert_eq!(stable.get(writer.state().replica_table.slot(&writer.id()).unwrap()), writer.own_seq());
+        assert_eq!(stable.get(writer.state().replica_table().slot(&writer.id()).unwrap()), writer.own_seq());
         let mut shortened = SessionToken::of_write(&writer.id(), writer.own_seq());
         writer.sessions().shorten_token(&mut shortened, &stable);
         for token in [shortened, writer.sessions().token_of_all(&stable)] {

@@ -88,7 +88,7 @@ impl<'a> MembershipView<'a> {
     /// True if the peer has sent something lately. After a link breaks, its peer counts while its ops are missing here.
     fn is_heard(&self, peer: &Peer, now: Now) -> bool {
         now.mono_ms() < peer.heard_ms + SILENT_MS
-            && (peer.established().is_some() || !self.state.clock.covers_all(&peer.durable))
+            && (peer.established().is_some() || !self.state.clock().covers_all(&peer.durable))
     }
 
     fn heard_peers(self, now: Now) -> impl Iterator<Item = &'a Peer> {
@@ -113,7 +113,7 @@ impl Membership {
     /// Ends the wait after a start or a freeze. Half of the peers are not enough here: they may have been frozen too.
     pub fn finish_waking(&mut self, cx: &mut Context<'_>) {
         // The ops that a quiet peer has reported can arrive long before its next heartbeat.
-        cx.peers.iter_mut().for_each(|(_, peer)| peer.finish_syncing(&cx.state.clock));
+        cx.peers.iter_mut().for_each(|(_, peer)| peer.finish_syncing(cx.state.clock()));
         let Some(woke_ms) = self.freshness.woke_ms else { return };
         let is_synced = |peer: &Peer| peer.synced_ms >= woke_ms;
         let wait_ms = if self.view(cx).heard_peers(cx.now).next().is_some() { DIAL_MS } else { ALONE_MS };

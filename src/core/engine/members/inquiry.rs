@@ -151,7 +151,7 @@ impl Membership {
             return Ok(());
         };
         let (answer, finding) = inquiry.handle(message, cx.now.mono_ms())?;
-        answer.iter().for_each(|answer| link.wire.send((peer, link.id), answer, &cx.state.replica_table, cx.out));
+        answer.iter().for_each(|answer| link.wire.send((peer, link.id), answer, cx.state.replica_table(), cx.out));
         // A peer without data is about to get ours. It needs the record with it, or its gate would stay closed.
         let is_joining = matches!(message, Message::Heartbeat { has_data: false, .. }) && self.has_data();
         match finding {

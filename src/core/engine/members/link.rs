@@ -233,7 +233,7 @@ pub(in crate::engine) fn report_durable(cx: &mut Context<'_>) {
         let is_waiting = |link: &&mut Link| link.established && link.waits_for_report(cx.config.limits.report_bytes);
         if let Some(link) = record.link.as_mut().filter(is_waiting) {
             let report = Message::Report(link.next_report(cx.durable));
-            link.send(*peer, &report, &cx.state.replica_table, cx.out);
+            link.send(*peer, &report, cx.state.replica_table(), cx.out);
         }
     }
 }

@@ -87,7 +87,7 @@ pub(in crate::engine) struct Context<'a> {
 
 impl Context<'_> {
     pub(super) fn send(&mut self, peer: NodeId, message: &Message<'_>) {
-        self.peers.send(peer, message, &self.state.replica_table, self.out);
+        self.peers.send(peer, message, self.state.replica_table(), self.out);
     }
 }
 

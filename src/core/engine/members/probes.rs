@@ -314,7 +314,7 @@ impl Membership {
             if peer.liveness == Liveness::Down && is_over && is_awaited {
                 cx.out.push(Output::Disconnect { peer: *id, link: link.id, reason: SILENT.into() });
             } else if let Some(doubt) = doubt.as_ref().filter(|_| peer.liveness != Liveness::Down) {
-                link.send(*id, doubt, &cx.state.replica_table, cx.out);
+                link.send(*id, doubt, cx.state.replica_table(), cx.out);
             }
         }
     }

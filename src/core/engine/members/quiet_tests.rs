@@ -155,7 +155,8 @@ fn who_waits_for_copies_or_for_a_final_time_does_not_wait_for_the_probes() {
     let (mut world, asker, _) = large();
     world.put(asker, "c/1", json!({ "n": 1 }));
     world.run(500);
-    let (clock, at): (Clock, _) = (world.replica(asker).state().clock.clone(), HybridTime::from_ms(world.now.wall_ms));
+    let (clock, at): (Clock, _) =
+        (world.replica(asker).state().clock().clone(), HybridTime::from_ms(world.now.wall_ms));
     let now = world.now;
     world.nodes[asker].replica.request_clock_reports(at, now);
     for _ in 0..6 {

@@ -36,7 +36,7 @@ impl Cuts {
         let away = Away {
             since_ms,
             replica: record.replica,
-            clock: cx.documents.state.clock.clone(),
+            clock: cx.documents.state.clock().clone(),
             is_confirmed: is_cut_off(&peer, cx),
             was_cut_before: false,
             changed: Changed::default(),
@@ -86,14 +86,14 @@ impl Cuts {
         let restarted = away.replica != record.replica;
         let high = record.durable.clone();
         // If the link survived the partition, batches may have arrived on it before this heartbeat.
-        let mut low = if contact { cx.documents.state.clock.clone() } else { away.clock.clone() };
+        let mut low = if contact { cx.documents.state.clock().clone() } else { away.clock.clone() };
         let mut lacked = high.clone();
-        let table = &cx.documents.state.replica_table;
+        let table = cx.documents.state.replica_table();
         // Later heartbeats can still raise the rows of running replicas.
         let running =
             cx.membership.peers.values().filter_map(|peer| table.slot(&peer.replica?)).chain([cx.membership.own.slot]);
         let differing =
-            Vec::from_iter(high.above(&low).chain(cx.documents.state.clock.above(&high)).map(|(slot, _)| slot));
+            Vec::from_iter(high.above(&low).chain(cx.documents.state.clock().above(&high)).map(|(slot, _)| slot));
         for slot in differing.into_iter().chain(running) {
             match self.is_of_this_side(&table.id(slot).node, cx) {
                 true => low.set(slot, Dot::SEQ_MAX),
@@ -101,7 +101,7 @@ impl Cuts {
             }
         }
         let Some(Away { since_ms, was_cut_before, changed, .. }) = self.away.remove(&peer) else { return };
-        let walk = cx.documents.state.walk(&lacked, &cx.documents.state.clock);
+        let walk = cx.documents.state.walk(&lacked, cx.documents.state.clock());
         self.searches.push_back(Search { node: peer, is_here: true, walk });
         let (until_ms, kept_link) = (cx.now.mono_ms(), !contact);
         let back = Back {
@@ -131,7 +131,7 @@ impl Cuts {
     pub(super) fn find_remote_changes(&mut self, budget: &mut Budget, cx: &Context<'_>) {
         let is_overdue = self.is_overdue(cx.now.mono_ms());
         for (node, back) in self.back.iter_mut().filter(|(_, back)| !back.has_arrived) {
-            let is_whole = cx.documents.state.clock.covers_all(&back.high);
+            let is_whole = cx.documents.state.clock().covers_all(&back.high);
             (back.has_arrived, back.is_overdue) = (is_whole || is_overdue, !is_whole && is_overdue);
             if back.has_arrived && !cx.documents.config.planted(Mutant::OtherSideForgotten) {
                 let walk = cx.documents.state.walk(&back.low, &back.high);

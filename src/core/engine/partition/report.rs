@@ -77,7 +77,7 @@ impl Cuts {
         let since_ms = self.back.values().map(|back| back.since_ms).min()?;
         let from_ms = wall_ms(since_ms, cx.now);
         let mut ids = (from_ms..from_ms + IDS_TRIED).map(|ms| observation::id(ms, &cx.membership.own.id.node));
-        ids.find(|id| cx.documents.state.find(&format!("{COLLECTION}/{id}")).is_none())
+        ids.find(|id| cx.documents.state.document(&format!("{COLLECTION}/{id}")).is_none())
     }
 
     /// The writes of the report that is due. Call [`Cuts::on_reported`] afterwards.

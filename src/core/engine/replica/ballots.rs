@@ -77,7 +77,7 @@ impl Replica {
                 }
                 let messages =
                     self.consensus.freed_for(link).map(Message::Freed).into_iter().chain([Message::Ballot(message)]);
-                messages.for_each(|message| link.send(to, &message, &self.state.replica_table, &mut self.out));
+                messages.for_each(|message| link.send(to, &message, self.state.replica_table(), &mut self.out));
             }
             Action::Vote { peer, message } => self.on_vote(peer, message, now),
             Action::Emit(event) => self.out.emit(event),

@@ -212,7 +212,7 @@ impl Replica {
                     self.update_liveness(now);
                 }
                 if let Some(record) = self.peers.get_mut(&peer) {
-                    record.on_timestamps(times, pulse.beat, &self.state.clock, now);
+                    record.on_timestamps(times, pulse.beat, self.state.clock(), now);
                     self.consensus.note_votes(peer, record, pulse.votes);
                 }
                 self.drive(now, |consensus, _| consensus.handle_version(peer, voters));
@@ -287,7 +287,7 @@ impl Replica {
         let Some(link) = link else { return };
         let Step { rounds, base } = link.wire.search_base(theirs, &lend!(base, self));
         for round in rounds {
-            link.send(peer, &Message::Base(round), &self.state.replica_table, &mut self.out);
+            link.send(peer, &Message::Base(round), self.state.replica_table(), &mut self.out);
         }
         let Some(base) = base else { return };
         link.inquiry = self.membership.inquiry_for(link.protocol, &self.config);
@@ -298,7 +298,7 @@ impl Replica {
         record.establish(&base, now);
         if !base.is_empty() {
             // The base counts as a report. These rows also have other effects than the peer's durable clock.
-            let own = record.replica.and_then(|replica| self.state.replica_table.slot(&replica));
+            let own = record.replica.and_then(|replica| self.state.replica_table().slot(&replica));
             let rows = self.fences.slots().chain(own).map(|slot| (slot, base.get(slot)));
             self.on_report(peer, &Vec::from_iter(rows.filter(|(_, seq)| *seq > 0)), now);
         }
@@ -310,9 +310,9 @@ impl Replica {
     fn on_report(&mut self, peer: NodeId, report: &[(Slot, u64)], now: Now) {
         report.iter().for_each(|(slot, seq)| check_own_replica(peer, *slot, *seq, &mut lend!(ops, self, now)));
         let Some(record) = self.peers.get_mut(&peer) else { return };
-        self.consensus.note_evidence(peer, record, report, &self.state.replica_table);
+        self.consensus.note_evidence(peer, record, report, self.state.replica_table());
         let limited = report.iter().map(|&(slot, seq)| (slot, self.fences.limit_report(&peer, slot, seq, &self.state)));
-        record.on_report(limited, &self.state.clock, now);
+        record.on_report(limited, self.state.clock(), now);
         self.out.emit(Event::Reported { peer });
     }
 

@@ -113,13 +113,13 @@ impl Replica {
         let slot = state.intern(id).unwrap_or(Slot(Slot::MAX));
         if config.hooks.planted(Mutant::RestoredDotsClaimed) {
             let earlier = |(of, id): &(Slot, &ReplicaId)| id.node == keys.node() && *of != slot;
-            let last = state.replica_table.iter().filter(earlier).last().map(|(of, _)| of);
-            last.into_iter().for_each(|of| state.clock.set(of, state.clock.get(of) + 1));
+            let last = state.replica_table().iter().filter(earlier).last().map(|(of, _)| of);
+            last.into_iter().for_each(|of| state.advance_clock(of, state.clock().get(of) + 1));
         }
-        state.hooks = config.hooks.clone();
+        state.set_hooks(config.hooks.clone());
         let mut hybrid = HybridClock::new(config.max_clock_skew_ms);
-        let _ = hybrid.observe(state.latest, now.wall_ms);
-        let replicas = state.replica_table.iter().map(|(of, id)| (*id, state.clock.get(of)));
+        let _ = hybrid.observe(state.latest(), now.wall_ms);
+        let replicas = state.replica_table().iter().map(|(of, id)| (*id, state.clock().get(of)));
         let own = Identity { id, slot, keys, started_ms: now.wall_ms };
         let mut replica = Self {
             hybrid,
@@ -159,7 +159,7 @@ impl Replica {
     }
 
     fn start(&mut self, loss: Option<Loss>, now: Now) {
-        self.arrivals.note_caught_up(&self.state.clock, now);
+        self.arrivals.note_caught_up(self.state.clock(), now);
         self.reread_system_documents(now);
         self.audit.wake(loss, self.salvaged.count(), &mut lend!(audit, self, now));
         if let (None, Some(cluster)) = (self.membership.chosen_cluster(), self.config.found) {
@@ -195,7 +195,7 @@ impl Replica {
                 self.disk.on_persist_failed(ticket, reason, &mut lend!(disk, self, now));
             }
             Input::Forged { replica, seq } => {
-                if let Some(slot) = self.state.replica_table.slot(&replica) {
+                if let Some(slot) = self.state.replica_table().slot(&replica) {
                     self.fences.freeze(slot);
                     self.out.raise(Incident::Forged { replica: (&replica).into(), seq }, now);
                 }
@@ -228,7 +228,7 @@ impl Replica {
 
     /// The highest seq of this replica.
     pub fn own_seq(&self) -> u64 {
-        self.state.clock.get(self.own.slot)
+        self.state.clock().get(self.own.slot)
     }
 
     /// The settings with which the replica runs.

@@ -52,7 +52,7 @@ impl Replica {
             (Mutant::DiscardedReturn, Flaw::DiscardedReturn),
         ];
         Live {
-            replica_table: self.state.replica_table.clone(),
+            replica_table: self.state.replica_table().clone(),
             clock: self.disk.durable().clone(),
             omitted: self.schemas.omitted_fields(),
             flaw: flaws.into_iter().find(|(mutant, _)| self.config.planted(*mutant)).map(|(_, flaw)| flaw),
@@ -63,7 +63,7 @@ impl Replica {
     pub fn surroundings(&self, now: Now) -> Surroundings {
         // A fenced replica is not trusted.
         let is_fenced =
-            |id| self.state.replica_table.slot(&id).is_some_and(|slot| self.fences.bars(slot, u64::MAX).is_some());
+            |id| self.state.replica_table().slot(&id).is_some_and(|slot| self.fences.bars(slot, u64::MAX).is_some());
         let trusted =
             self.peers.iter().filter(|(_, peer)| peer.established().is_some() && !peer.replica.is_some_and(is_fenced));
         let (peers, repaired) = (trusted.map(|(node, _)| *node).collect(), self.out.tally.entries_mended);
@@ -72,14 +72,14 @@ impl Replica {
 
     /// The present state, as a base of the archive.
     pub fn base_snapshot(&self) -> Deferred<Snapshot> {
-        let live = Live { clock: self.state.clock.clone(), ..self.live() };
-        let (documents, latest) = (self.state.snapshot(), self.state.latest);
+        let live = Live { clock: self.state.clock().clone(), ..self.live() };
+        let (documents, latest) = (self.state.snapshot(), self.state.latest());
         Deferred::new(move || Snapshot { live, documents: documents.finish(), latest })
     }
 
     /// Sends a message of the archive. Does nothing without an established link to the peer.
     pub fn send_for_archive(&mut self, peer: NodeId, message: &[u8]) {
-        self.peers.send(peer, &Message::Archive(message), &self.state.replica_table, &mut self.out);
+        self.peers.send(peer, &Message::Archive(message), self.state.replica_table(), &mut self.out);
     }
 
     /// True if more than reports have changed since `seen`. Then moves `seen` to the present.

@@ -55,7 +55,7 @@ fn replica_of(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>, now: 
 fn newer_fields<'a>(replica: &Replica, register: &'a str, accepted: &Accepted) -> Option<(&'a str, Fields)> {
     let name = register.strip_prefix(GUARD)?;
     let fields = Guard::decode(Some(&accepted.value)).ok()?.fields;
-    let published = Fields::published(replica.state.document(name)?, &replica.state.replica_table);
+    let published = Fields::published(replica.state.document(name)?, replica.state.replica_table());
     fields.includes(&published).then_some((name, fields))
 }
 
@@ -137,7 +137,7 @@ impl Restoring {
         let value = value.map(Value::encode_json);
         // The floor is above all versions of the lost cluster, and below all versions that the new voters will decide.
         let decided = Decided { version: consensus.voters().map_or(0, Voters::floor), value: value.as_deref() };
-        let plan = |document| plan_decided(document, &state.replica_table, field, &decided);
+        let plan = |document| plan_decided(document, state.replica_table(), field, &decided);
         let Some(op) = state.document(address.as_str()).and_then(plan) else { return Ok(()) };
         let replica = &mut self.replica;
         replica.writes.commit(&[(address, op)], Awaited::Here, &mut lend!(ops, replica, self.now)).map(drop)

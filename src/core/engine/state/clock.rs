@@ -1,16 +1,37 @@
-//! The digest of the clock, and the order in which its rows changed. Both follow the changes, and never visit all rows.
+//! The clock of the state. Its fields are private to this file, and only three methods move it:
+//!
+//! - [`State::advance_clock`], after the ops of a batch (rule R1),
+//! - [`State::join_clock`], after the cells of a catch-up (rule R2),
+//! - `restore_clock`, when a start reads the store and the log.
+//!
+//! The digest of the clock and the order in which its rows changed both follow the changes, and never visit all rows.
 
 use std::collections::BTreeSet;
 
 use smallvec::SmallVec;
 
 use super::State;
-use crate::clock::{Clock, HybridTime, Slot};
+use crate::clock::{Clock, Dot, HybridTime, ReplicaId, Slot};
+use crate::document::batch::Batch;
 use crate::engine::fingerprint;
+use crate::engine::message::ClockEntry;
+use crate::engine::rows::journal::{Change, PortableBatch};
+
+/// The seq and the hash at the end of a replica's chain of batches.
+type Head = (u64, [u8; 32]);
+
+/// What the state knows about each replica.
+#[derive(Debug, Default)]
+pub(super) struct Rows {
+    clock: Clock,
+    /// By slot.
+    heads: Vec<Head>,
+    noted: NotedRows,
+}
 
 /// The rows at the last call of [`State::note_clock`].
 #[derive(Debug, Default)]
-pub(super) struct NotedRows {
+struct NotedRows {
     clock: Clock,
     digest: u128,
     /// For each slot, its *recency*: the size of the replica table at the last change of the row, or 0 for an empty
@@ -20,15 +41,67 @@ pub(super) struct NotedRows {
 }
 
 impl State {
+    /// Covers all ops that were applied to the documents.
+    pub fn clock(&self) -> &Clock {
+        &self.rows.clock
+    }
+
+    /// Covers the ops of a replica up to `seq`. Call this after [`State::apply`] has had the last op of a batch.
+    pub fn advance_clock(&mut self, slot: Slot, seq: u64) {
+        self.rows.clock.raise(slot, seq);
+    }
+
+    /// Covers the ops of a peer. Call this after [`State::join_document`] has had all cells of its snapshot. `heads` are
+    /// the ends of the peer's chains, and no op of the peer is stamped after `latest`.
+    pub(in crate::engine) fn join_clock(&mut self, theirs: &Clock, heads: &[ClockEntry], latest: HybridTime) {
+        for entry in heads.iter().filter(|entry| theirs.get(entry.slot) > self.rows.clock.get(entry.slot)) {
+            let (last, head) = (Dot::new(entry.slot, theirs.get(entry.slot)), (entry.head_seq, entry.head));
+            self.rows.heads[entry.slot.index()] = head;
+            self.latest = self.latest.max(latest);
+            self.journal.push(&Change::Joined { last, head, latest });
+        }
+        self.rows.clock.join(theirs);
+    }
+
+    /// Sets a row as the disk has it. The slot must be in the replica table.
+    pub(super) fn restore_clock(&mut self, slot: Slot, seq: u64, head: Head) {
+        self.rows.clock.set(slot, seq);
+        self.rows.heads[slot.index()] = head;
+    }
+
+    /// The slot of a replica. A new replica gets the next slot. `None` if no slot is left.
+    pub fn intern(&mut self, id: ReplicaId) -> Option<Slot> {
+        let slot = self.replica_table.intern(id)?;
+        if self.replica_hashes.len() == slot.index() {
+            self.replica_hashes.push(fingerprint::replica_hash(&id));
+            self.rows.heads.push((0, [0; 32]));
+            self.journal.push(&Change::Replica(id));
+        }
+        Some(slot)
+    }
+
+    /// The seq and the hash at the end of a replica's chain of batches.
+    pub fn head(&self, slot: Slot) -> Head {
+        self.rows.heads.get(slot.index()).copied().unwrap_or_default()
+    }
+
+    /// Makes `head` the end of the replica's chain, and logs the batch. `ops` are its ops with full ids.
+    pub(in crate::engine) fn extend_chain(&mut self, batch: &Batch<'_>, ops: &[u8], head: [u8; 32]) {
+        let (_, previous) = std::mem::replace(&mut self.rows.heads[batch.replica.index()], (batch.last(), head));
+        let replica = *self.replica_table.id(batch.replica);
+        let batch = PortableBatch { first: batch.first, count: batch.count, signature: batch.signature, ops };
+        self.journal.push(&Change::Batch { replica, previous, batch });
+    }
+
     /// The digest of the clock. It is computed from replica ids, not from local slots.
     pub fn clock_digest(&self) -> u128 {
-        self.digest_of(&self.clock)
+        self.digest_of(&self.rows.clock)
     }
 
     /// The number of replicas with an op in this state.
     pub fn writer_count(&self) -> usize {
-        let new = self.clock.differences(&self.noted.clock).filter(|(slot, ..)| self.recency(*slot) == 0);
-        self.noted.by_recency.len() + new.count()
+        let new = self.rows.clock.differences(&self.rows.noted.clock).filter(|(slot, ..)| self.recency(*slot) == 0);
+        self.rows.noted.by_recency.len() + new.count()
     }
 
     /// The digest of any clock with the slots of this state. It is 0 for the empty clock.
@@ -36,31 +109,33 @@ impl State {
         if clock.is_empty() {
             return 0;
         }
-        clock.differences(&self.noted.clock).fold(self.noted.digest, |digest, row| self.changed_digest(digest, row))
+        clock
+            .differences(&self.rows.noted.clock)
+            .fold(self.rows.noted.digest, |digest, row| self.changed_digest(digest, row))
     }
 
     /// The slots of the clock. Those that changed last come first.
     pub(in crate::engine) fn newest_rows(&self) -> impl Iterator<Item = Slot> {
-        self.noted.by_recency.iter().rev().map(|(_, slot)| *slot)
+        self.rows.noted.by_recency.iter().rev().map(|(_, slot)| *slot)
     }
 
     pub(in crate::engine) fn note_clock(&mut self) {
-        let changed: SmallVec<[_; 4]> = self.clock.differences(&self.noted.clock).collect();
+        let changed: SmallVec<[_; 4]> = self.rows.clock.differences(&self.rows.noted.clock).collect();
         for row @ (slot, new, old) in changed {
-            self.noted.digest = self.changed_digest(self.noted.digest, row);
-            self.noted.clock.set(slot, new);
+            self.rows.noted.digest = self.changed_digest(self.rows.noted.digest, row);
+            self.rows.noted.clock.set(slot, new);
             self.raise_recency(slot, if old == 0 { slot.0 + 1 } else { self.replica_table.len() as u32 });
         }
     }
 
     pub(in crate::engine) fn recency(&self, slot: Slot) -> u32 {
-        self.noted.recency.get(slot.index()).copied().unwrap_or(0)
+        self.rows.noted.recency.get(slot.index()).copied().unwrap_or(0)
     }
 
     pub(in crate::engine) fn raise_recency(&mut self, slot: Slot, new: u32) {
         let old = self.recency(slot);
         if new > old {
-            let NotedRows { recency, by_recency, .. } = &mut self.noted;
+            let NotedRows { recency, by_recency, .. } = &mut self.rows.noted;
             recency.resize(recency.len().max(slot.index() + 1), 0);
             recency[slot.index()] = new;
             by_recency.remove(&(old, slot));

@@ -19,6 +19,7 @@ use crate::clock::{Clock, Dot};
 use crate::document::{CellRef, Document, EntryRef};
 use crate::engine::fingerprint::{self, Shards};
 use crate::engine::message::chunk::StagedCell;
+use crate::engine::rows::journal::Change;
 
 /// Selects the entries to compare. The clock `meet` must cover them. If `shards` is set, they must be in these shards.
 #[derive(Clone, Debug)]
@@ -175,6 +176,24 @@ impl State {
             }
         }
         self.release_if_empty(at);
+    }
+
+    /// Marks the changes of cells since the last batch or catch-up as those of a repair.
+    pub(in crate::engine) fn log_repair(&mut self) {
+        self.journal.push(&Change::Repaired);
+    }
+
+    /// Damages the first cell of a field: `keep` writes what remains of each entry.
+    #[cfg(test)]
+    pub(in crate::engine) fn rot(&mut self, document: &str, field: &str, keep: impl Fn(EntryRef<'_>, &mut Vec<u8>)) {
+        let cell = self.document(document).unwrap().cells_of(field).next().unwrap();
+        let (key, packed) = (cell.key.to_vec(), cell.packed.to_vec());
+        let at = self.find(document).unwrap();
+        self.change_cell(at, &key, |_, _| {});
+        self.change_cell(at, &key, |_, new| {
+            CellRef { key: &key, packed: &packed }.entries().for_each(|entry| keep(entry, new));
+        });
+        self.index_added();
     }
 
     fn entry_at(&self, at: u32, key: &[u8], dot: Dot) -> Option<(crate::clock::HybridTime, Option<Vec<u8>>)> {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::State;
 use crate::clock::{Clock, Dot, Slot};
 use crate::document::EntryRef;
+use crate::engine::Mutant;
 use crate::engine::rows::journal::Change;
 
 impl State {
@@ -58,6 +59,23 @@ impl State {
             step.set(slot, seq);
         }
         self.raise_floor(&step);
+    }
+
+    /// Does nothing unless a test has planted `EndedReplicaForgotten`.
+    pub(in crate::engine) fn plant_forgotten_replica(&mut self, stable: &Clock, own: Slot) {
+        if self.planted(Mutant::EndedReplicaForgotten)
+            && let Some((slot, _)) = stable.iter().find(|(slot, _)| *slot != own && self.is_superseded(*slot, stable))
+        {
+            self.restore_clock(slot, 0, self.head(slot));
+        }
+    }
+
+    /// Does nothing, and returns false, unless a test has planted `PrunedTooEarly`.
+    pub(in crate::engine) fn plant_early_pruning(&mut self, durable: &Clock) -> bool {
+        let Some(kept) = self.planted(Mutant::PrunedTooEarly).then(|| self.floor.clone()) else { return false };
+        self.raise_floor(durable);
+        self.floor = kept;
+        true
     }
 
     /// The removal records of a replica between the floor and `seq`, each with the number of its document.

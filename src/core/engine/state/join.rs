@@ -15,7 +15,7 @@ impl State {
     /// `complete` is true, a cell that is missing from `theirs` counts as empty on the peer.
     pub fn join_document(&mut self, name: &str, theirs: &[StagedCell<'_>], their_clock: &Clock, complete: bool) {
         let at = self.find_or_create(name);
-        let clock = std::mem::take(&mut self.clock);
+        let clock = self.clock().clone();
         let mut everything = Clock::new();
         if self.hooks.planted(Mutant::JoinDropsUncovered) {
             self.replica_table.iter().for_each(|(slot, _)| everything.set(slot, Dot::SEQ_MAX));
@@ -38,13 +38,12 @@ impl State {
                 }
             }
         }
-        self.clock = clock;
         self.release_if_empty(at);
     }
 
     /// Changes a cell without an op, and logs the difference. `change` gets the old entries, and writes the new ones
     /// into an empty buffer.
-    pub(in crate::engine) fn change_cell(&mut self, at: u32, key: &[u8], change: impl FnOnce(&[u8], &mut Vec<u8>)) {
+    pub(super) fn change_cell(&mut self, at: u32, key: &[u8], change: impl FnOnce(&[u8], &mut Vec<u8>)) {
         self.edit_cell(at, key, change);
         let (old, new) = (&self.scratch_old, &self.scratch);
         if !self.journal.is_recording() || old == new {

@@ -16,6 +16,7 @@ mod index;
 mod join;
 mod leftovers;
 mod numbers;
+mod replay;
 mod rows;
 mod snapshot;
 mod table;
@@ -36,15 +37,16 @@ use table::{Names, Table};
 use super::fingerprint::{self, Fingerprint, Shards};
 use super::hooks::{Hooks, Mutant};
 use super::message::Digests;
-use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
-use crate::document::batch::{Batch, OpRef};
+use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
+use crate::document::batch::OpRef;
 use crate::document::cell::{apply_op, is_removed_shares};
+use crate::document::codec::Writer;
 use crate::document::kinds::possible_kind_conflicts;
 use crate::document::packed::{CellPosition, Touched};
 use crate::document::page::packed_len;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellRef, Document, EntryRef};
-use crate::engine::rows::journal::{Change, Journal, PortableBatch};
+use crate::engine::rows::journal::Journal;
 
 pub(super) use conflicts::NewSibling;
 pub(super) use index::Walk;
@@ -86,16 +88,11 @@ pub struct Counts {
 
 #[derive(Debug, Default)]
 pub struct State {
-    pub replica_table: ReplicaTable,
+    replica_table: ReplicaTable,
     replica_hashes: Vec<u64>,
-    pub clock: Clock,
-    noted: clock::NotedRows,
-    /// For each slot, the seq and the hash at the end of its chain of batches.
-    pub(super) heads: Vec<(u64, [u8; 32])>,
-    /// Removal records that this clock covers may have been deleted (rule R3).
-    pub floor: Clock,
-    /// The latest stamp of all ops that the clock covers, including replaced ones.
-    pub(super) latest: HybridTime,
+    rows: clock::Rows,
+    floor: Clock,
+    latest: HybridTime,
     stored: Table,
     free: Vec<u32>,
     by_name: Names,
@@ -110,7 +107,7 @@ pub struct State {
     fingerprint: Fingerprint,
     /// A sum like `fingerprint`, but over the removal records. Nodes with the same data may have different sums. On one
     /// node, the sums in memory and on disk must be equal.
-    pub(super) records: u128,
+    records: u128,
     counts: Counts,
     /// The size of all cells and names.
     content_bytes: usize,
@@ -118,9 +115,9 @@ pub struct State {
     /// The documents with an expiry mark.
     marked: BTreeSet<Arc<str>>,
     leftovers: Leftovers,
-    pub(super) dirty: DirtyRows,
+    dirty: DirtyRows,
     pub(super) change_log: ChangeLog,
-    pub(super) journal: Journal,
+    journal: Journal,
     /// Documents changed since the last [`State::take_changed`], in order, without consecutive duplicates.
     changed: Vec<Arc<str>>,
     /// The documents that the indexes must read again, with their numbers. `None` if there are no indexes.
@@ -142,37 +139,47 @@ pub struct State {
     /// Buffers that are kept between calls, so that applying an op does not allocate new ones.
     scratch: Vec<u8>,
     scratch_old: Vec<u8>,
-    pub(super) hooks: Hooks,
+    hooks: Hooks,
 }
 
 impl State {
-    /// The slot of a replica. A new replica gets the next slot. `None` if no slot is left.
-    pub fn intern(&mut self, id: ReplicaId) -> Option<Slot> {
-        let slot = self.replica_table.intern(id)?;
-        if self.replica_hashes.len() == slot.index() {
-            self.replica_hashes.push(fingerprint::replica_hash(&id));
-            self.heads.push((0, [0; 32]));
-            self.journal.push(&Change::Replica(id));
-        }
-        Some(slot)
+    /// The replicas that this node has heard of, by their slots.
+    pub fn replica_table(&self) -> &ReplicaTable {
+        &self.replica_table
     }
 
-    /// The seq and the hash at the end of a replica's chain of batches.
-    pub fn head(&self, slot: Slot) -> (u64, [u8; 32]) {
-        self.heads.get(slot.index()).copied().unwrap_or_default()
+    /// The collection floor. Removal records that it covers may have been deleted (rule R3).
+    pub fn floor(&self) -> &Clock {
+        &self.floor
     }
 
-    /// Makes `head` the end of the replica's chain, and logs the batch. `ops` are its ops with full ids.
-    pub(super) fn extend_chain(&mut self, batch: &Batch<'_>, ops: &[u8], head: [u8; 32]) {
-        let (_, previous) = std::mem::replace(&mut self.heads[batch.replica.index()], (batch.last(), head));
-        let replica = *self.replica_table.id(batch.replica);
-        let batch = PortableBatch { first: batch.first, count: batch.count, signature: batch.signature, ops };
-        self.journal.push(&Change::Batch { replica, previous, batch });
+    /// The latest stamp of all ops that the clock covers, including replaced ones.
+    pub(super) fn latest(&self) -> HybridTime {
+        self.latest
     }
 
-    /// The size of the changes that wait for the next commit.
-    pub fn journal_bytes(&self) -> usize {
-        self.journal.bytes()
+    /// The changes that wait for the next commit.
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// See [`Journal::restart`].
+    pub(super) fn restart_journal(&mut self, bytes_max: usize) -> Option<Writer> {
+        self.journal.restart(bytes_max)
+    }
+
+    /// Makes the next commit write directly to the store.
+    pub(super) fn stop_journal(&mut self) {
+        self.journal.stop();
+    }
+
+    pub(super) fn set_hooks(&mut self, hooks: Hooks) {
+        self.hooks = hooks;
+    }
+
+    /// True if a test has planted this bug.
+    pub(super) fn planted(&self, mutant: Mutant) -> bool {
+        self.hooks.planted(mutant)
     }
 
     /// Hashes of the clock and of the data, to compare nodes.
@@ -254,12 +261,12 @@ impl State {
     }
 
     /// True if the replica has written ops, but none of its entries is left.
-    pub(super) fn is_superseded(&self, slot: Slot, clock: &Clock) -> bool {
+    fn is_superseded(&self, slot: Slot, clock: &Clock) -> bool {
         clock.get(slot) > 0 && !self.has_entries_of(slot)
     }
 
     /// Documents that may hold a dot in the range `(low, high]`.
-    pub(super) fn documents_between(&self, low: &Clock, high: &Clock) -> Vec<u32> {
+    fn documents_between(&self, low: &Clock, high: &Clock) -> Vec<u32> {
         self.index.documents_between(low, high)
     }
 
@@ -271,7 +278,7 @@ impl State {
     /// The shards of documents that may hold a dot above `clock`. Returns all shards if the answer would take more than
     /// `most` visits.
     pub fn shards_above(&self, clock: &Clock, most: usize) -> Shards {
-        let mut walk = self.index.walk(clock, &self.clock);
+        let mut walk = self.index.walk(clock, self.clock());
         let shards = walk.by_ref().take(most).map(|at| fingerprint::shard_of(self.stored[at as usize].hash)).collect();
         if walk.next().is_none() { shards } else { (0..fingerprint::SHARDS).collect() }
     }
@@ -426,11 +433,11 @@ impl State {
         self.added = added;
     }
 
-    pub(super) fn find(&self, name: &str) -> Option<u32> {
+    fn find(&self, name: &str) -> Option<u32> {
         self.by_name.find(fingerprint::document_hash(name), name, &self.stored)
     }
 
-    pub(super) fn find_or_create(&mut self, name: &str) -> u32 {
+    fn find_or_create(&mut self, name: &str) -> u32 {
         if let Some(at) = self.find(name) {
             return at;
         }
@@ -444,7 +451,7 @@ impl State {
     }
 
     /// Frees the place of a document without cells. Its name stays readable there until the place is taken again.
-    pub(super) fn release_if_empty(&mut self, at: u32) {
+    fn release_if_empty(&mut self, at: u32) {
         let stored = &self.stored[at as usize];
         if !stored.document.is_empty() {
             return;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::State;
-use crate::clock::{Clock, Slot};
-use crate::document::codec::Writer;
+use crate::clock::{Clock, Dot, HybridTime, ReplicaId, Slot};
+use crate::document::codec::{DecodeError, Reader, Writer};
 use crate::engine::rows::keys::{page_key, replica_key};
 use crate::engine::rows::persist::{Flush, Tree};
 
@@ -16,10 +16,10 @@ const FLUSH_PAGES: usize = 16_384;
 
 /// Pages and rows that changed since they were last written out.
 #[derive(Debug, Default)]
-pub(in crate::engine) struct DirtyRows {
+pub(super) struct DirtyRows {
     pages: Vec<(u32, u32)>,
     gone: Vec<Vec<u8>>,
-    pub written: ReplicaMark,
+    written: ReplicaMark,
     /// The number of changed pages when duplicates were last removed from `pages`.
     distinct_pages: usize,
 }
@@ -33,11 +33,6 @@ pub(in crate::engine) struct ReplicaMark {
 }
 
 impl DirtyRows {
-    /// True if there are enough changes for a flush.
-    pub fn is_full(&self) -> bool {
-        self.distinct_pages + self.gone.len() >= FLUSH_PAGES
-    }
-
     pub fn page(&mut self, document: u32, page: u32) {
         if self.pages.last() == Some(&(document, page)) {
             return;
@@ -87,7 +82,7 @@ impl State {
     }
 
     pub(in crate::engine) fn replica_mark(&self) -> ReplicaMark {
-        ReplicaMark { slots: self.replica_table.len(), clock: self.clock.clone(), floor: self.floor.clone() }
+        ReplicaMark { slots: self.replica_table.len(), clock: self.clock().clone(), floor: self.floor.clone() }
     }
 
     /// All rows of `meta` that describe the state, as keys and values.
@@ -97,7 +92,7 @@ impl State {
 
     /// Like [`State::meta_rows`], without the replicas that have not changed since `mark`.
     pub(in crate::engine) fn meta_rows_since(&self, mark: &ReplicaMark) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let changed = self.clock.differences(&mark.clock).chain(self.floor.differences(&mark.floor));
+        let changed = self.clock().differences(&mark.clock).chain(self.floor.differences(&mark.floor));
         let changed = BTreeSet::from_iter(changed.map(|(slot, ..)| slot).filter(|slot| slot.index() < mark.slots));
         let new = (mark.slots as u32..self.replica_table.len() as u32).map(Slot);
         let replicas = changed.into_iter().chain(new).map(|slot| (replica_key(slot), self.replica_row(slot)));
@@ -106,10 +101,42 @@ impl State {
         replicas.chain(others).collect()
     }
 
+    /// Takes one of the [`State::meta_rows`] other than the digest. Call [`State::finish_load`] at the end.
+    pub(in crate::engine) fn load_row(&mut self, key: &[u8], reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+        if key == b"latest" {
+            self.latest = HybridTime(reader.u64()?);
+            return Ok(());
+        }
+        let slot = key.strip_prefix(b"replica/").and_then(|slot| slot.try_into().ok());
+        let slot = Slot(u32::from_be_bytes(slot.ok_or(DecodeError::Bounds("a meta key"))?));
+        let id = ReplicaId::from_bytes(&reader.array()?);
+        let (seq, head_seq, head) = (reader.u64()?, reader.u64()?, reader.array()?);
+        // Rows are in order of slots, so each replica gets its old slot again.
+        if self.intern(id) != Some(slot) || seq > Dot::SEQ_MAX {
+            return Err(DecodeError::Bounds("a replica's row"));
+        }
+        self.restore_clock(slot, seq, (head_seq, head));
+        self.floor.set(slot, reader.u64()?);
+        self.raise_recency(slot, u32::from_le_bytes(reader.array()?));
+        Ok(())
+    }
+
+    /// Call this when the state has all rows of its store.
+    pub(in crate::engine) fn finish_load(&mut self) {
+        self.finish_join();
+        self.note_clock();
+        self.dirty.written = self.replica_mark();
+    }
+
+    /// True if so many pages have changed that a flush is due.
+    pub(in crate::engine) fn needs_flush(&self) -> bool {
+        self.dirty.distinct_pages + self.dirty.gone.len() >= FLUSH_PAGES
+    }
+
     fn replica_row(&self, slot: Slot) -> Vec<u8> {
         let (mut writer, (head_seq, head)) = (Writer::new(), self.head(slot));
         writer.raw(&self.replica_table.id(slot).to_bytes());
-        writer.u64(self.clock.get(slot));
+        writer.u64(self.clock().get(slot));
         writer.u64(head_seq);
         writer.raw(&head);
         writer.u64(self.floor.get(slot));

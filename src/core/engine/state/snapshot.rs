@@ -44,7 +44,7 @@ impl State {
 
     /// A snapshot of the documents that may hold a dot above `clock`.
     pub(in crate::engine) fn list_above(&self, clock: &Clock) -> Listing {
-        let walk = self.index.walk(clock, &self.clock);
+        let walk = self.index.walk(clock, self.clock());
         Listing { table: self.stored.clone(), numbers: Numbers::Walked { walk, seen: BTreeMap::new() } }
     }
 

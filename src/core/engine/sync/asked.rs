@@ -17,14 +17,14 @@ pub(super) fn asked_clock(has_diverged: bool, cx: &Context<'_>) -> AskedClock {
         cx.membership.members().active_rows()
     });
     let heads = newest.filter_map(|slot| Some((slot, short_head(slot, cx)?))).collect();
-    AskedClock { clock: cx.state.clock.clone(), heads }
+    AskedClock { clock: cx.state.clock().clone(), heads }
 }
 
 /// The rows of this node's clock that differ from `theirs`. Without the lower ones, this node would seem to have
 /// removed the writes that it lacks.
 pub(super) fn clock_beyond(theirs: &Clock, cx: &Context<'_>) -> Vec<ClockEntry> {
     let lowers = !cx.config.planted(Mutant::DifferenceOnlyRaises);
-    let rows = cx.state.clock.differences(theirs).filter(|(_, ours, theirs)| lowers || ours > theirs);
+    let rows = cx.state.clock().differences(theirs).filter(|(_, ours, theirs)| lowers || ours > theirs);
     Vec::from_iter(rows.map(|(slot, seq, _)| {
         let (head_seq, head) = cx.state.head(slot);
         ClockEntry { slot, seq, head_seq, head }
@@ -34,14 +34,14 @@ pub(super) fn clock_beyond(theirs: &Clock, cx: &Context<'_>) -> Vec<ClockEntry> 
 /// Looks for a rollback and for a fork. In a fork, this node and the peer have the same seq for a replica, but
 /// different hashes.
 pub(super) fn check_asked_clock(peer: NodeId, asked: &AskedClock, cx: &mut Context<'_>) {
-    for (slot, seq) in Vec::from_iter(asked.clock.above(&cx.state.clock)) {
+    for (slot, seq) in Vec::from_iter(asked.clock.above(cx.state.clock())) {
         check_own_replica(peer, slot, seq, cx);
     }
     for &(slot, head) in &asked.heads {
         let seq = asked.clock.get(slot);
-        if seq == cx.state.clock.get(slot) && short_head(slot, cx).is_some_and(|ours| ours != head) {
+        if seq == cx.state.clock().get(slot) && short_head(slot, cx).is_some_and(|ours| ours != head) {
             cx.fences.freeze(slot);
-            cx.out.raise(Incident::Forked { replica: cx.state.replica_table.id(slot).into(), seq }, cx.now);
+            cx.out.raise(Incident::Forked { replica: cx.state.replica_table().id(slot).into(), seq }, cx.now);
         }
     }
 }
@@ -49,13 +49,13 @@ pub(super) fn check_asked_clock(peer: NodeId, asked: &AskedClock, cx: &mut Conte
 /// `None` if the chain does not reach the replica's seq in the clock.
 fn short_head(slot: Slot, cx: &Context<'_>) -> Option<[u8; 8]> {
     let (seq, head) = cx.state.head(slot);
-    head.first_chunk().copied().filter(|_| seq > 0 && seq == cx.state.clock.get(slot))
+    head.first_chunk().copied().filter(|_| seq > 0 && seq == cx.state.clock().get(slot))
 }
 
 /// Checks if the peer has ops of this node that are missing here. If so, this disk was rolled back or copied.
 pub(in crate::engine) fn check_own_replica(peer: NodeId, slot: Slot, theirs: u64, cx: &mut Context<'_>) {
-    let replica: ReplicaId = *cx.state.replica_table.id(slot);
-    let ours = cx.state.clock.get(slot);
+    let replica: ReplicaId = *cx.state.replica_table().id(slot);
+    let ours = cx.state.clock().get(slot);
     if replica.node == cx.own.id.node && theirs > ours && !cx.config.rebuilt {
         let text = (&replica).into();
         if !cx.out.has_incident(|incident| matches!(incident, Incident::RolledBack { replica, .. } if *replica == text))
@@ -69,7 +69,7 @@ pub(in crate::engine) fn check_own_replica(peer: NodeId, slot: Slot, theirs: u64
 /// replica of this node and was written after this process started. An earlier run of this node cannot have written
 /// such an op.
 pub(in crate::engine) fn check_twin(replica: Slot, latest_ms: u64, cx: &mut Context<'_>) {
-    let id = *cx.state.replica_table.id(replica);
+    let id = *cx.state.replica_table().id(replica);
     let since_start = latest_ms > cx.own.started_ms + cx.config.max_clock_skew_ms;
     if id.node == cx.own.id.node && replica != cx.own.slot && since_start {
         cx.out.raise(Incident::Cloned { replica: (&id).into() }, cx.now);

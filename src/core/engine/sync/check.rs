@@ -160,11 +160,11 @@ impl Checker {
             return;
         }
         cx.flush_group();
-        let mut meet = cx.state.clock.clone();
+        let mut meet = cx.state.clock().clone();
         meet.meet(&theirs.clock);
         // If the meet does not cover both floors, one side may have deleted removal records above the meet. Without
         // these records, this node cannot tell which shards changed.
-        let comparable = if meet.covers_all(&theirs.floor) && meet.covers_all(&cx.state.floor) {
+        let comparable = if meet.covers_all(&theirs.floor) && meet.covers_all(cx.state.floor()) {
             let touched = touched_above(&meet, cx);
             (0..SHARDS).filter(|shard| !touched.contains(*shard) && !theirs.touched.contains(*shard)).collect()
         } else {
@@ -244,11 +244,11 @@ pub(super) fn on_check(peer: NodeId, session: u64, clock: &AskedClock, cx: &mut 
     cx.flush_group();
     check_asked_clock(peer, clock, cx);
     let mut meet = clock.clock.clone();
-    meet.meet(&cx.state.clock);
+    meet.meet(cx.state.clock());
     let touched = touched_above(&meet, cx);
     let shard_digests = cx.state.shard_digests().into_iter().enumerate();
     let shard_digests = shard_digests.filter(|(shard, _)| !touched.contains(*shard)).map(|(_, sum)| sum).collect();
-    let (clock, floor) = (cx.state.clock.clone(), cx.state.floor.clone());
+    let (clock, floor) = (cx.state.clock().clone(), cx.state.floor().clone());
     cx.send(peer, &Message::ShardDigests { session, clock, floor, touched, shard_digests });
 }
 

@@ -16,14 +16,13 @@ use super::puller::Puller;
 use super::reconcile::Reconciliation;
 use super::reuse::Reuse;
 use super::staged::Staged;
-use crate::clock::{Clock, Dot, HybridTime, NodeId, ReplicaId, Slot};
+use crate::clock::{Clock, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
 use crate::engine::context::Context;
 use crate::engine::fingerprint::Shards;
 use crate::engine::message::chunk::read_cells;
 use crate::engine::message::{ClockEntry, Goal, Message, Mode};
-use crate::engine::rows::journal::Change;
 use crate::engine::state::compare::{Repair, Scope};
 use crate::engine::{Event, LinkId, Mutant, Now};
 
@@ -175,7 +174,7 @@ impl Puller {
             link: Some(link),
             has_data: cx.peers.established(&peer).is_some_and(|link| link.has_data),
             session: self.next_session,
-            asked: cx.state.clock.clone(),
+            asked: cx.state.clock().clone(),
             start: None,
             latest: HybridTime(0),
             phase: Phase::Asked,
@@ -207,7 +206,7 @@ impl Puller {
         for entry in entries {
             check_own_replica(peer, entry.slot, entry.seq, cx);
         }
-        let present = cx.config.planted(Mutant::DifferenceFromPresent).then(|| cx.state.clock.clone());
+        let present = cx.config.planted(Mutant::DifferenceFromPresent).then(|| cx.state.clock().clone());
         let whole = cx.config.planted(Mutant::PartialTakenForWhole);
         let Some(pull) = self.pull_mut(peer, session).filter(|pull| pull.start.is_none()) else { return };
         // An op that has arrived since the request must not count as one that the sender has removed.
@@ -338,25 +337,17 @@ impl Puller {
             cells += cx.state.strike(scope, dead, false);
             cells += cx.state.strike_since(&pull.asked, &start.clock, &sent);
         }
-        for entry in &start.heads {
-            if start.clock.get(entry.slot) > cx.state.clock.get(entry.slot) {
-                let (last, head) = (Dot::new(entry.slot, start.clock.get(entry.slot)), (entry.head_seq, entry.head));
-                cx.state.heads[entry.slot.index()] = head;
-                cx.state.latest = cx.state.latest.max(pull.latest);
-                cx.state.journal.push(&Change::Joined { last, head, latest: pull.latest });
-            }
-        }
-        cx.state.clock.join(&start.clock);
-        cx.arrivals.note_caught_up(&cx.state.clock, cx.now);
+        cx.state.join_clock(&start.clock, &start.heads, pull.latest);
+        cx.arrivals.note_caught_up(cx.state.clock(), cx.now);
         if cx.config.planted(Mutant::ClockNotOfSnapshot)
             && let Some(peer) = cx.peers.get(&pull.peer)
         {
-            cx.state.clock.join(&peer.durable);
+            cx.state.join_clock(&peer.durable, &[], pull.latest);
         }
         if !cx.config.planted(Mutant::FloorStays) {
             cx.state.raise_floor(&start.floor);
         }
-        cx.fences.forget_covered(&cx.state.clock, cx.out);
+        cx.fences.forget_covered(cx.state.clock(), cx.out);
         cx.out.commit.touch();
         cx.out.tally.cells_pulled += cells as u64;
         cx.out.tally.bytes_pulled += bytes as u64;
@@ -373,13 +364,13 @@ fn is_barred(pull: &Pull, cx: &Context<'_>) -> bool {
 
 /// Looks for ops that another process wrote with the identity of this node.
 fn look_for_twins(staged: &Staged, start: &Start, cx: &mut Context<'_>) {
-    let (node, own, clock) = (cx.own.id.node, cx.own.slot, &cx.state.clock);
-    if !start.clock.above(clock).any(|(slot, _)| cx.state.replica_table.id(slot).node == node && slot != own) {
+    let (node, own, clock) = (cx.own.id.node, cx.own.slot, cx.state.clock());
+    if !start.clock.above(clock).any(|(slot, _)| cx.state.replica_table().id(slot).node == node && slot != own) {
         return;
     }
     let mut latest: BTreeMap<Slot, u64> = BTreeMap::new();
     let entries = staged.cells().flat_map(|(_, cell)| cell.entries).map(|staged| staged.entry);
-    for entry in entries.filter(|entry| !cx.state.clock.covers(entry.dot) && !entry.at.is_raised()) {
+    for entry in entries.filter(|entry| !cx.state.clock().covers(entry.dot) && !entry.at.is_raised()) {
         let at = latest.entry(entry.dot.slot()).or_default();
         *at = entry.at.ms().max(*at);
     }

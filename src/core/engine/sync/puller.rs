@@ -166,7 +166,7 @@ impl Puller {
         }
         // If many nodes have missed the ops of many others, each should fetch different ones, and then pass them on.
         let rank = |id: &NodeId| {
-            let ahead = |peer: &Peer| peer.durable.above(&cx.state.clock).count();
+            let ahead = |peer: &Peer| peer.durable.above(cx.state.clock()).count();
             (self.bytes_per_s(id), cx.peers.get(id).map(ahead), cx.peers.established(id).map(|link| link.probing.turn))
         };
         let best = self.wanted.iter().copied().max_by_key(rank)?;
@@ -234,7 +234,7 @@ impl Puller {
                 // The next self-check finds the remaining differences.
             } else if started {
                 self.wanted.insert(peer);
-            } else if !cx.fences.is_fenced(&cx.state.replica_table, &peer) {
+            } else if !cx.fences.is_fenced(cx.state.replica_table(), &peer) {
                 self.retries_ms.insert(peer, cx.now.mono_ms() + RETRY_MS);
             }
             self.start_pull(cx);

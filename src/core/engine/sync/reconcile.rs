@@ -12,7 +12,6 @@ use crate::document::codec::{DecodeError, Reader};
 use crate::engine::Incident;
 use crate::engine::context::Context;
 use crate::engine::message::{Compared, Message, WANTED_MAX};
-use crate::engine::rows::journal::Change;
 use crate::engine::state::compare::{Repair, Repaired};
 use crate::engine::state::{Listing, State};
 use crate::engine::work::{Budget, cost_of};
@@ -157,7 +156,7 @@ impl Puller {
         let mut repaired = Repaired::default();
         // Repair only if `scope.meet` covers the collection floors of both sides. If it does not, a missing entry may
         // be harmless. An op may have removed the entry, and the removal record may have been deleted since.
-        if scope.meet.covers_all(&cx.state.floor) && scope.meet.covers_all(&start.floor) {
+        if scope.meet.covers_all(cx.state.floor()) && scope.meet.covers_all(&start.floor) {
             if how == Repair::Take {
                 repaired.dropped += cx.state.strike(scope, ours, true);
             }
@@ -167,7 +166,7 @@ impl Puller {
             cx.state.index_added();
         }
         if repaired != Repaired::default() {
-            cx.state.journal.push(&Change::Repaired);
+            cx.state.log_repair();
             cx.out.commit.touch();
             cx.out.tally.entries_mended += (repaired.added + repaired.dropped) as u64;
             let Repaired { added, dropped } = repaired;

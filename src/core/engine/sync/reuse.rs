@@ -109,7 +109,7 @@ pub(super) fn cell_item<'a>(
     });
     // The order of the entries depends on the slots of a node. A sum does not.
     let sum = hashes.fold(0, u128::wrapping_add);
-    let sum = if state.hooks.planted(Mutant::KeptByName) { u128::from(cell_hash) } else { sum };
+    let sum = if state.planted(Mutant::KeptByName) { u128::from(cell_hash) } else { sum };
     xxh3_64_with_seed(&sum.to_le_bytes(), session)
 }
 
@@ -173,7 +173,7 @@ impl Puller {
             return;
         };
         let (peer, session, keeps_surplus) = (pull.peer, pull.session, cx.config.planted(Mutant::SurplusKept));
-        let is_elsewhere = |dot| !start.clock.covers(dot) && !cx.state.clock.covers(dot);
+        let is_elsewhere = |dot| !start.clock.covers(dot) && !cx.state.clock().covers(dot);
         while kept.len() > 0 {
             if !budget.is_left() {
                 return;

@@ -179,7 +179,7 @@ impl Serve {
         }
         let limits = cx.config.limits;
         while self.may_send(&limits) {
-            let chunk = self.source.next_chunk(self.window.chunk_bytes(&limits), &cx.state.replica_table);
+            let chunk = self.source.next_chunk(self.window.chunk_bytes(&limits), cx.state.replica_table());
             self.finished = chunk.left_bytes == 0;
             let index = self.acked + self.unacked.len() as u32;
             self.unacked.push_back(Unacked { chunk: chunk.clone(), sent_ms: cx.now.mono_ms() });
@@ -275,9 +275,9 @@ impl Server {
             return;
         };
         cx.out.tally.serves += 1;
-        let mut meet = cx.state.clock.clone();
+        let mut meet = cx.state.clock().clone();
         meet.meet(&theirs);
-        let records_above = repair.is_none().then(|| cx.state.floor.clone());
+        let records_above = repair.is_none().then(|| cx.state.floor().clone());
         let scope = Scope { salt: session, meet, records_above, shards: repair };
         // A comparison decides later which cells of the snapshot are sent.
         let listing = if mode == Mode::Incremental { cx.state.list_above(&theirs) } else { cx.state.list_all() };
@@ -286,8 +286,8 @@ impl Server {
             session,
             mode,
             clock: clock_beyond(&theirs, cx),
-            floor: cx.state.floor.clone(),
-            latest: cx.state.latest,
+            floor: cx.state.floor().clone(),
+            latest: cx.state.latest(),
         };
         cx.send(peer, &start);
         let mut serve = Serve {
@@ -314,7 +314,7 @@ impl Server {
             return None;
         }
         // Rule R3: removal records below the floor may be gone, so the states must be compared.
-        let below = !theirs.covers_all(&cx.state.floor) && !cx.config.planted(Mutant::FloorIgnored);
+        let below = !theirs.covers_all(cx.state.floor()) && !cx.config.planted(Mutant::FloorIgnored);
         let serves_max = cx.config.limits.serves;
         let is_free = |server: &Server| server.serves.keys().filter(|other| **other != peer).count() < serves_max;
         if !is_repair && (!below || theirs.is_empty()) {

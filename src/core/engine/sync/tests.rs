@@ -6,7 +6,7 @@ use super::puller::Puller;
 use super::serve::Server;
 use crate::clock::NodeId;
 use crate::document::codec::DecodeError;
-use crate::document::{CellRef, EntryRef, Write};
+use crate::document::{EntryRef, Write};
 use crate::engine::context::Context;
 use crate::engine::fixture::Fixture;
 use crate::engine::message::{Compared, Goal, Mode};
@@ -17,25 +17,14 @@ use crate::engine::{Event, Incident};
 
 /// Simulates damaged memory: all entries of a cell of `document` are lost. No other data changes.
 fn lose(state: &mut State, document: &str, field: &str) {
-    rot(state, document, field, |_, _| {});
+    state.rot(document, field, |_, _| {});
 }
 
 /// Simulates damaged memory: a cell of `document` gets the value of the same cell in `other`.
 fn alter(state: &mut State, document: &str, field: &str, other: &str) {
     let cell = state.document(other).unwrap().cells_of(field).next().unwrap();
     let value = cell.valued().next().unwrap().value.unwrap().to_vec();
-    rot(state, document, field, |entry, packed| EntryRef { value: Some(&value), ..entry }.encode_into(packed));
-}
-
-fn rot(state: &mut State, document: &str, field: &str, keep: impl Fn(EntryRef<'_>, &mut Vec<u8>)) {
-    let cell = state.document(document).unwrap().cells_of(field).next().unwrap();
-    let (key, packed) = (cell.key.to_vec(), cell.packed.to_vec());
-    let at = state.find(document).unwrap();
-    state.change_cell(at, &key, |_, _| {});
-    state.change_cell(at, &key, |_, new| {
-        CellRef { key: &key, packed: &packed }.entries().for_each(|entry| keep(entry, new));
-    });
-    state.index_added();
+    state.rot(document, field, |entry, packed| EntryRef { value: Some(&value), ..entry }.encode_into(packed));
 }
 
 fn incidents(world: &TestCluster, node: usize) -> Vec<&Incident> {
@@ -136,7 +125,7 @@ fn a_member_below_the_floor_gets_only_the_difference_and_no_removed_value_return
     world.set(1, "vms/500", "state", "changed");
     world.settle();
     for node in 0..2 {
-        let clock = world.replica(node).state().clock.clone();
+        let clock = world.replica(node).state().clock().clone();
         world.nodes[node].replica.state.raise_floor(&clock);
         assert_eq!(world.replica(node).state().counts().removal_records, 0);
     }

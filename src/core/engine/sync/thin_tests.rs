@@ -41,7 +41,7 @@ fn another_peer_continues_a_catch_up_although_staged_documents_have_changed() {
         ["things/002", "things/old"].into_iter().for_each(|name| world.write(1, name, Write::Delete));
         world.run(40_000);
         if is_below_floor {
-            let clock = world.replica(1).state().clock.clone();
+            let clock = world.replica(1).state().clock().clone();
             world.nodes[1].replica.state.raise_floor(&clock);
         }
         assert_eq!(world.get(2, "things/000"), json!(null));
@@ -94,7 +94,7 @@ fn a_member_returns_although_no_link_lives_long_enough_for_the_comparison() {
     world.partition(&[0, 1], &[2]);
     (10..50).for_each(|n| world.write(0, &format!("things/{n}"), Write::Delete));
     world.settle();
-    let clock = world.replica(0).state().clock.clone();
+    let clock = world.replica(0).state().clock().clone();
     world.nodes[0].replica.state.raise_floor(&clock);
     (0..10).for_each(|_| link_briefly(&mut world, 0, 30_000));
     assert_eq!((world.get(2, "things/9"), world.get(2, "things/10")), (fields, json!(null)));

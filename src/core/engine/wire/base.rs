@@ -84,7 +84,7 @@ impl Wire {
         }
         let mut candidate = Candidate { clock: Clock::new(), round: 0, digest: EMPTY, resting: Vec::new() };
         if cx.durable.iter().nth(cx.config.limits.whole_clock_rows).is_some() {
-            let resting = [(Role::Floor, &cx.state.floor), (Role::Freed, cx.freed)];
+            let resting = [(Role::Floor, cx.state.floor()), (Role::Freed, cx.freed)];
             candidate.resting = resting.map(|(role, clock)| (role, clock.clone(), cx.state.digest_of(clock))).into();
             candidate.clock.clone_from(cx.durable);
         }
@@ -116,7 +116,7 @@ impl Wire {
         }
         let mut lower = Vec::new();
         for (key @ [a, b, c, d, e], seq) in theirs.rows.into_iter().take(ROWS_MAX) {
-            let slot = cx.state.replica_table.slot_of_key(u64::from_le_bytes([a, b, c, d, e, 0, 0, 0]));
+            let slot = cx.state.replica_table().slot_of_key(u64::from_le_bytes([a, b, c, d, e, 0, 0, 0]));
             match slot.map_or(0, |slot| ours.clock.get(slot)) {
                 own if own < seq => lower.push((key, own)),
                 _ => slot.into_iter().for_each(|slot| ours.clock.set(slot, seq)),
@@ -131,7 +131,7 @@ impl Wire {
         if ours.digest != EMPTY && ours.round.is_multiple_of(CYCLE_ROUNDS) {
             let newest = cx.state.newest_rows().take((cx.active_rows << ours.round).min(ROWS_MAX));
             rows = Vec::from_iter(newest.map(|slot| {
-                let [key @ .., _, _, _] = cx.state.replica_table.id(slot).key().to_le_bytes();
+                let [key @ .., _, _, _] = cx.state.replica_table().id(slot).key().to_le_bytes();
                 (key, ours.clock.get(slot))
             }));
         }

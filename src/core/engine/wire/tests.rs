@@ -13,7 +13,7 @@ fn aged(starts: u128) -> TestCluster {
     for start in 0..starts {
         let id = ReplicaId { node: NodeId([77; 32]), incarnation: Incarnation(start.to_le_bytes()) };
         let slot = loaded.state.intern(id).unwrap();
-        loaded.state.clock.set(slot, 3);
+        loaded.state.advance_clock(slot, 3);
     }
     world.damaged = Some(loaded);
     for node in 0..3 {

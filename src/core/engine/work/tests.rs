@@ -156,7 +156,7 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.world.run(20_000);
     meter.world.partition(&[0], &[1]);
     meter.write(1..2, &Write::Delete);
-    let clock = meter.world.replica(0).state().clock.clone();
+    let clock = meter.world.replica(0).state().clock().clone();
     meter.world.nodes[0].replica.state.raise_floor(&clock);
     let compared = meter.world.replica(1).tally().compared;
     meter.world.heal();
@@ -214,7 +214,7 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.write(size / 2..size - 10, &Write::Delete);
     assert!(meter.world.replica(0).state().counts().removal_records > size / 3);
     let floor = meter.step(0, |world| world.nodes[0].replica.drop_removal_records(world.now));
-    meter.run_until(1, |world| world.replica(0).state().floor.covers_all(&floor));
+    meter.run_until(1, |world| world.replica(0).state().floor().covers_all(&floor));
     assert_eq!(meter.world.replica(0).state().collection("things").count(), 1);
     meter.end_part("full disk");
     meter.parts

@@ -200,7 +200,7 @@ impl Partitions {
         let present = replica.state().document(name).cloned().unwrap_or_default();
         let copied = Copied::new(&replica, name, &present);
         let listed = replica.conflicts().of(name).iter().find(|it| field.is_some() && it.field == field).cloned();
-        let dot = kept.map(|kept| print_dot(kept.dot, &replica.state().replica_table));
+        let dot = kept.map(|kept| print_dot(kept.dot, replica.state().replica_table()));
         drop(replica);
         let (fields, etag) =
             self.node.show_copied(&copied, self.node.now()).map(|it| (it.view.fields, it.etag)).unzip();

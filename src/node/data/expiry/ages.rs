@@ -88,8 +88,8 @@ impl Ages {
         let total_ms = self.total_ms(now);
         let (state, mut earlier) = (replica.state(), std::mem::take(&mut self.notes));
         // In an old cluster, most replicas have no entries left whose age could matter.
-        for (slot, seq) in state.clock.iter().filter(|(slot, _)| state.has_entries_of(*slot)) {
-            let name = state.replica_table.name(slot);
+        for (slot, seq) in state.clock().iter().filter(|(slot, _)| state.has_entries_of(*slot)) {
+            let name = state.replica_table().name(slot);
             let notes = self.notes.entry(name.to_owned()).or_insert(earlier.remove(name).unwrap_or_default());
             if notes.last().is_none_or(|(last, _)| *last < seq) {
                 notes.push((seq, total_ms));
@@ -106,7 +106,7 @@ impl Ages {
 
     /// An entry is at least this old.
     pub fn of_entry(&self, replica: &Replica, entry: &EntryRef<'_>, now: Now) -> u64 {
-        let notes = self.notes.get(replica.state().replica_table.name(entry.dot.slot()));
+        let notes = self.notes.get(replica.state().replica_table().name(entry.dot.slot()));
         let note = notes.and_then(|notes| notes.get(notes.partition_point(|(seq, _)| *seq < entry.dot.seq())));
         note.map_or(0, |(_, at_ms)| self.total_ms(now).saturating_sub(*at_ms))
     }

@@ -116,7 +116,7 @@ impl Cleanup {
         for member in unheard.chain(replica.membership().unreachable().iter().copied()) {
             self.silent.entry(member).or_insert_with(|| match before.remove(&member) {
                 Some(Silent::Since(ms)) if now.mono_ms().saturating_sub(ms) >= replica.config().limits.away_ms => {
-                    Silent::Away(replica.state().clock.clone())
+                    Silent::Away(replica.state().clock().clone())
                 }
                 silent => silent.unwrap_or(Silent::Since(now.mono_ms())),
             });
@@ -140,7 +140,7 @@ impl Cleanup {
             return false;
         }
         drop(replica);
-        let next = node.inner.with_replica(|replica, now| (replica.next_stamp(now), replica.state().clock.clone()));
+        let next = node.inner.with_replica(|replica, now| (replica.next_stamp(now), replica.state().clock().clone()));
         let Some((_, clock)) = next.ok().and_then(|next| self.round.replace(next)) else { return false };
         self.finished.push_front(clock);
         self.finished.truncate(ROUNDS_MAX);

@@ -106,7 +106,7 @@ impl Rules<'_> {
         let is_over = |cell: CellRef<'_>| cell.valued().all(|entry| self.age_ms(replica, &entry) >= self.retention_ms);
         let is_old = |cell: CellRef<'_>| self.old.is_some_and(|old| cell.valued().all(|entry| old.covers(entry.dot)));
         let records = document.live_cells().filter(|cell| is_removed_shares(cell.key));
-        let records = records.filter(|cell| is_needless(document, *cell, &replica.state().replica_table));
+        let records = records.filter(|cell| is_needless(document, *cell, replica.state().replica_table()));
         let (mut due, waiting): (Vec<_>, Vec<_>) = records.partition(|cell| is_old(*cell) || is_over(*cell));
         self.has_waiting.set(self.has_waiting.get() || !waiting.is_empty());
         // After a long partition, the edit is old when the deletion arrives.

@@ -103,8 +103,8 @@ impl<'a> Walk<'a> {
         for slice in slices {
             let (slice, replica) = (slice?, self.node.inner.replica.read());
             // The table only grows. It is copied after the documents, so it has all of their replicas.
-            if replica_table.len() != replica.state().replica_table.len() {
-                replica_table = replica.state().replica_table.clone();
+            if replica_table.len() != replica.state().replica_table().len() {
+                replica_table = replica.state().replica_table().clone();
             }
             let schema = replica.schemas().of(self.collection).0.clone();
             drop(replica);

@@ -129,7 +129,7 @@ impl KeyedRequest {
     pub(super) fn find(&self, node: &DataNode, durability: Durability) -> Result<Option<Found>, IdempotencyError> {
         let replica = node.inner.replica.read();
         let Some((dot, created_id)) = self.earlier(node, &replica)? else { return Ok(None) };
-        let writer = replica.state().replica_table.id(dot.slot());
+        let writer = replica.state().replica_table().id(dot.slot());
         let token = SessionToken::of_write(writer, dot.seq());
         let receipt =
             Receipt { dot: Some(WriteId::new(*writer, dot.seq())), token, durability, version: None, replayed: true };

@@ -124,9 +124,9 @@ impl History {
     /// Returns `None` if this node lacks a write that the token names.
     fn dots_of(&self, token: &SessionToken) -> Option<Clock> {
         let replica = self.node.inner.replica.read();
-        let dots = token.dots(&replica.state().replica_table).map(|dot| dot.map(|dot| (dot.slot(), dot.seq())));
+        let dots = token.dots(replica.state().replica_table()).map(|dot| dot.map(|dot| (dot.slot(), dot.seq())));
         let dots: Clock = dots.collect::<Option<_>>()?;
-        replica.state().clock.covers_all(&dots).then_some(dots)
+        replica.state().clock().covers_all(&dots).then_some(dots)
     }
 }
 

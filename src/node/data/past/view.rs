@@ -34,7 +34,7 @@ impl History {
     /// history looks for a peer whose history reaches back to `from`.
     pub(crate) async fn view(&self, selection: &Selection, from: HybridTime) -> Result<View, ArchiveError> {
         let (inner, Archiver { archive, requests, .. }) = (&self.node.inner, &self.node.inner.effects.history);
-        let clock = inner.replica.read().state().clock.clone();
+        let clock = inner.replica.read().state().clock().clone();
         let _ = inner.with_replica(Replica::commit_now);
         let _ = inner.wait_durable(|| inner.replica.read().disk().durable().covers_all(&clock), READ_WAIT).await;
         if !archive.keeps_history() {

@@ -246,7 +246,7 @@ impl DataNode {
         let mut token = sessions.token_of_clock(&ops, &stable);
         match seq {
             Some(seq) => token.merge(&SessionToken::of_write(&self.inner.id, seq)),
-            None => ops = replica.state().clock.clone(),
+            None => ops = replica.state().clock().clone(),
         }
         Ok(Applied { seq, ops, token })
     }

@@ -91,7 +91,7 @@ pub(super) fn origins(node: &DataNode, document: &str, field: &str) -> BTreeMap<
     for cell in replica.state().document(document).into_iter().flat_map(|it| it.cells_of(field)) {
         let key = CellKey::decode(cell.key).and_then(|key| decode_key(key.sub));
         let name = key.map_or_else(|| document.to_owned(), |(_, key)| format!("{document}#{key}"));
-        let writes = cell.valued().map(|entry| (entry.at.ms(), *replica.state().replica_table.id(entry.dot.slot())));
+        let writes = cell.valued().map(|entry| (entry.at.ms(), *replica.state().replica_table().id(entry.dot.slot())));
         origins.extend(writes.max().map(|newest| (name, newest)));
     }
     origins

@@ -31,9 +31,9 @@ pub struct ReplicaStatus {
 impl Fences {
     /// All replicas that this node knows, in the order in which it first heard of them.
     pub fn replicas<'a>(&'a self, state: &'a State) -> impl Iterator<Item = ReplicaStatus> {
-        state.replica_table.iter().map(|(slot, replica)| ReplicaStatus {
+        state.replica_table().iter().map(|(slot, replica)| ReplicaStatus {
             replica: *replica,
-            seq: state.clock.get(slot),
+            seq: state.clock().get(slot),
             fence: self.get(slot).cloned(),
             reported: self.reported.get(&slot).copied(),
             quarantine: self.quarantine.size(slot),
@@ -56,14 +56,14 @@ impl Fences {
 
     /// The fence beyond which a write of `more` ops would leave this node with ops of its own, if there is one.
     pub(in crate::engine) fn bars_write(&self, more: usize, state: &State) -> Option<&Fence> {
-        let reach = |slot: Slot| state.clock.get(slot) + if slot == self.own.1 { more as u64 } else { 0 };
+        let reach = |slot: Slot| state.clock().get(slot) + if slot == self.own.1 { more as u64 } else { 0 };
         let mut fences = self.by_slot.iter();
         fences.find(|(slot, fence)| self.is_own(**slot, state) && fence.bars(reach(**slot))).map(|(_, fence)| fence)
     }
 
     /// True if the replica belongs to this node, and wrote into this store.
     fn is_own(&self, slot: Slot, state: &State) -> bool {
-        let ReplicaId { node, incarnation } = state.replica_table.id(slot);
+        let ReplicaId { node, incarnation } = state.replica_table().id(slot);
         *node == self.own.0.node && self.wrote.contains(incarnation)
     }
 
@@ -129,7 +129,7 @@ impl Fences {
         limits: &Limits,
         out: &mut Outbox,
     ) -> bool {
-        let ops = batch.encode_ops(ops, FullIds { replica_table: &state.replica_table });
+        let ops = batch.encode_ops(ops, FullIds { replica_table: state.replica_table() });
         let row = PortableBatch { first: batch.first, count: batch.count, signature: batch.signature, ops: &ops };
         let kept = self.quarantine.keep(batch.replica, &row, limits);
         if kept {
@@ -148,20 +148,20 @@ impl Fences {
 
     /// True if the peer has ops beyond its fence, and this node has not applied them. `theirs` is the peer's clock.
     pub(in crate::engine) fn is_held_back(&self, peer: &NodeId, theirs: &Clock, state: &State) -> bool {
-        let mut beyond = self.beyond(&state.replica_table, peer, theirs, &state.clock);
-        beyond.next().is_some() && !state.hooks.planted(Mutant::FenceIgnored)
+        let mut beyond = self.beyond(state.replica_table(), peer, theirs, state.clock());
+        beyond.next().is_some() && !state.planted(Mutant::FenceIgnored)
     }
 
     /// True if a catch-up from this node would include ops beyond its own fence. `theirs` is the peer's clock.
     pub(in crate::engine) fn would_leak_to(&self, theirs: &Clock, state: &State) -> bool {
-        let mut beyond = self.beyond(&state.replica_table, &self.own.0.node, &state.clock, theirs);
-        beyond.any(|slot| self.is_own(slot, state)) && !state.hooks.planted(Mutant::FenceIgnored)
+        let mut beyond = self.beyond(state.replica_table(), &self.own.0.node, state.clock(), theirs);
+        beyond.any(|slot| self.is_own(slot, state)) && !state.planted(Mutant::FenceIgnored)
     }
 
     /// Limits a reported seq to what this node may ever pull from the peer, so that ops beyond the fence do not count
     /// as missing. Records the full seq in [`ReplicaStatus::reported`].
     pub(in crate::engine) fn limit_report(&mut self, peer: &NodeId, slot: Slot, seq: u64, state: &State) -> u64 {
-        if state.replica_table.id(slot).node != *peer {
+        if state.replica_table().id(slot).node != *peer {
             return seq;
         }
         let Some(fence) = self.by_slot.get(&slot).filter(|fence| fence.bars(seq)) else {
@@ -169,6 +169,6 @@ impl Fences {
             return seq;
         };
         self.reported.insert(slot, seq);
-        state.clock.get(slot).max(fence.seq).min(seq)
+        state.clock().get(slot).max(fence.seq).min(seq)
     }
 }

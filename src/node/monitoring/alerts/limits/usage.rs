@@ -153,7 +153,7 @@ fn of_replica(replica: &Replica, counts: &Counts) -> Vec<Usage> {
     let mut all = vec![
         Limit::CatchUp.at(replica.sync().puller().too_large_bytes().unwrap_or(0) as usize, limits.staged_bytes),
         Limit::Registers.at(replica.ballots().acceptor().len(), limits.registers_max),
-        Limit::Replicas.at(state.replica_table.len(), folkmoot_core::engine::limits::JOIN_REPLICAS_MAX),
+        Limit::Replicas.at(state.replica_table().len(), folkmoot_core::engine::limits::JOIN_REPLICAS_MAX),
         Limit::Peers.at(replica.peers().iter().count(), limits.peers),
         Limit::Tokens.at(counts.tokens, TOKENS_MAX),
         Limit::Messages.at(size(messages::COLLECTION), messages::MESSAGES_MAX),
@@ -179,7 +179,7 @@ fn snapshots(monitor: &Monitor) -> Vec<Usage> {
     for _ in 0..SCANNED_MAX.div_ceil(PAGE) {
         let replica = monitor.node.inner.replica.read();
         let page: Vec<_> = replica.state().visible(&prefix, after.as_deref()).take(PAGE).collect();
-        let (schema, table) = (replica.schemas().of(vms::COLLECTION).0, &replica.state().replica_table);
+        let (schema, table) = (replica.schemas().of(vms::COLLECTION).0, replica.state().replica_table());
         for (name, document) in &page {
             if let FieldValue::Plain(Json::Array(taken)) = FieldValue::of(document, "snapshots", schema, table) {
                 all.push(Limit::Snapshots.at(taken.len(), vms::PARTS_MAX).of(name.to_string()));

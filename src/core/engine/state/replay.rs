@@ -1,0 +1,70 @@
+//! Repeats the changes of the [journal](crate::engine::rows::journal) at a start.
+
+use super::State;
+use crate::clock::{Dot, ReplicaId};
+use crate::document::batch::{Batch, FullIds, chain};
+use crate::document::codec::DecodeError;
+use crate::document::{CellRef, EntryRef};
+use crate::engine::rows::journal::{Change, PortableBatch};
+
+const UNKNOWN_REPLICA: DecodeError = DecodeError::Bounds("a replica that is not in the table");
+
+impl State {
+    /// Repeats a change from the log. Changes of other rows, and the end of a record, are left to the caller.
+    pub(in crate::engine) fn replay(&mut self, change: &Change<'_>) -> Result<(), DecodeError> {
+        if !matches!(change, Change::Cell { .. }) {
+            self.index_added();
+        }
+        match *change {
+            Change::Replica(id) => _ = self.intern(id),
+            Change::Batch { replica, previous, batch } => self.replay_batch(&replica, &previous, batch)?,
+            Change::Cell { document, key, dropped, added } => self.replay_cell(document, key, dropped, added)?,
+            Change::Joined { last, head, latest } => {
+                if last.slot().index() >= self.replica_table.len() {
+                    return Err(UNKNOWN_REPLICA);
+                }
+                self.latest = self.latest.max(latest);
+                self.restore_clock(last.slot(), last.seq(), head);
+            }
+            Change::Floor(ref floor) => self.raise_floor(floor),
+            Change::Repaired | Change::Row { .. } | Change::End { .. } => {}
+        }
+        Ok(())
+    }
+
+    fn replay_batch(
+        &mut self,
+        id: &ReplicaId,
+        previous: &[u8; 32],
+        batch: PortableBatch<'_>,
+    ) -> Result<(), DecodeError> {
+        let PortableBatch { first, count, signature, ops } = batch;
+        let replica = self.replica_table.slot(id).ok_or(UNKNOWN_REPLICA)?;
+        if first != self.clock().get(replica) + 1 {
+            return Err(DecodeError::Bounds("the first seq of a batch"));
+        }
+        let batch = Batch { replica, first, count, signature, ops };
+        for (op, seq) in batch.read_ops(FullIds { replica_table: &self.replica_table })?.iter().zip(first..) {
+            self.apply(Dot::new(replica, seq), op);
+        }
+        self.restore_clock(replica, batch.last(), (batch.last(), chain(previous, id, first, count, ops)));
+        Ok(())
+    }
+
+    fn replay_cell(&mut self, document: &str, key: &[u8], dropped: &[u8], added: &[u8]) -> Result<(), DecodeError> {
+        let added = CellRef { key, packed: added };
+        if added.entries().any(|entry| entry.dot.slot().index() >= self.replica_table.len()) {
+            return Err(UNKNOWN_REPLICA);
+        }
+        let stays = |entry: &EntryRef<'_>| !dropped.as_chunks().0.contains(&entry.dot.0.to_le_bytes());
+        let at = self.find_or_create(document);
+        self.change_cell(at, key, |old, packed| {
+            let mut entries: Vec<_> = CellRef { key, packed: old }.entries().filter(stays).collect();
+            entries.extend(added.entries());
+            entries.sort_by_key(|entry| entry.dot);
+            entries.iter().for_each(|entry| entry.encode_into(packed));
+        });
+        self.release_if_empty(at);
+        Ok(())
+    }
+}
