@@ -166,5 +166,5 @@ fn deliver(writer: &Replica, state: &mut State) {
     ops.sort_by_key(|(seq, _)| *seq);
     ops.iter().for_each(|(seq, op)| state.apply(Dot::new(slot, *seq), op));
     state.advance_clock(slot, writer.own_seq());
-    state.take_changed();
+    state.forget_changes(u64::MAX);
 }

@@ -41,10 +41,14 @@ pub struct FieldIndex {
 #[derive(Debug, Default)]
 pub struct Indexes {
     tables: BTreeMap<Box<str>, Table>,
+    /// The position in the feed of changes. It matters only while there are tables.
+    position: u64,
+    /// The changed documents that wait for [`Indexes::index_touched`], with their numbers.
+    touched: Vec<(Arc<str>, u32)>,
+    /// Their approximate size.
+    group_bytes: usize,
     /// True if a table is new. A small collection then gets its indexes in the same step.
     has_new: bool,
-    /// The approximate size of the documents that wait for [`Indexes::index_touched`].
-    group_bytes: usize,
     dropped: Vec<Dropped>,
     /// Counts the steps that changed an index.
     version: u64,
@@ -74,7 +78,7 @@ struct Pending {
 /// An index that is freed in portions. Freeing a million keys at once would stop the node for too long.
 struct Dropped(Box<dyn Iterator<Item = ()> + Send + Sync>);
 
-/// Indexing takes the touched documents from the state. It changes no cell.
+/// Indexing reads the feed of the state. It changes no cell.
 pub(super) struct Context<'a> {
     pub config: &'a Config,
     pub schemas: &'a Schemas,
@@ -86,7 +90,7 @@ impl Indexes {
     /// The indexes of a collection that a search may use. Empty while they are behind, so call
     /// [`Replica::index_recent`](super::Replica::index_recent) first.
     pub fn of(&self, collection: &str, documents: Documents<'_>) -> &[FieldIndex] {
-        let is_settled = !has_touched(documents.state);
+        let is_settled = self.unindexed(documents.state).next().is_none();
         let is_ready =
             |table: &&Table| is_settled && !table.has_work() && !documents.conflicts.is_behind_in(&table.prefix);
         self.tables.get(collection).filter(is_ready).map_or(&[], |table| &table.indexes)
@@ -99,7 +103,7 @@ impl Indexes {
         self.tables
             .get(collection)
             .filter(is_near)
-            .is_some_and(|table| table.has_work() || has_touched(documents.state))
+            .is_some_and(|table| table.has_work() || self.unindexed(documents.state).next().is_some())
     }
 
     /// All indexes by collection, also those that are behind. The simulator checks them.
@@ -111,8 +115,23 @@ impl Indexes {
     pub fn awaits(&self, name: &str, number: u32, documents: Documents<'_>) -> bool {
         let awaits =
             |table: &Table| table.pending.contains(number) || table.built_to.as_deref().is_some_and(|last| name > last);
-        let is_touched = documents.state.touched.iter().flatten().any(|(_, touched)| *touched == number);
+        let is_touched = self.unindexed(documents.state).any(|touched| touched == number);
         is_touched || documents.conflicts.may_wait(name) || self.tables.get(collection_of(name)).is_some_and(awaits)
+    }
+
+    /// The numbers of the documents that have changed since they were last indexed or became pending.
+    fn unindexed(&self, state: &State) -> impl Iterator<Item = u32> {
+        let unread = if self.tables.is_empty() { &[] } else { state.feed().after(self.position) };
+        let unread = unread.iter().filter(|change| change.has_new_values).map(|change| change.number);
+        self.touched.iter().map(|(_, number)| *number).chain(unread)
+    }
+
+    fn read_changes(&mut self, state: &mut State) {
+        for change in state.read_changes(&mut self.position).iter().filter(|change| change.has_new_values) {
+            if self.touched.last().is_none_or(|(last, _)| !Arc::ptr_eq(last, &change.name)) {
+                self.touched.push((change.name.clone(), change.number));
+            }
+        }
     }
 
     /// Changes whenever an index may have changed.
@@ -144,6 +163,10 @@ impl Indexes {
             [] => cx.config.hooks.indexes(collection, cx.schemas.hash(collection)).to_vec(),
             declared => declared.iter().map(String::as_str).collect(),
         };
+        if self.tables.is_empty() {
+            // A new table reads all its documents anyway.
+            cx.state.read_changes(&mut self.position);
+        }
         let Table { indexes: mut old, pending, .. } = self.tables.remove(collection).unwrap_or_default();
         let keep_or_create = |path: Path| match old.iter().position(|index| index.path == path) {
             Some(at) => old.swap_remove(at),
@@ -155,10 +178,9 @@ impl Indexes {
             let (prefix, built_to) = (format!("{collection}/"), Some("".into()));
             let table = Table { prefix, schema, indexes, built_to, pending, staged: Vec::new() };
             self.tables.insert(collection.into(), table);
-            cx.state.touched.get_or_insert_default();
             self.has_new = true;
         } else if self.tables.is_empty() {
-            cx.state.touched = None;
+            self.touched = Vec::new();
         }
     }
 
@@ -166,8 +188,11 @@ impl Indexes {
     /// unused part of the portion.
     fn index_touched(&mut self, cx: &mut Context<'_>) -> usize {
         let mut left = cx.config.limits.indexed_at_once;
-        let Some(mut touched) = cx.state.touched.take() else { return left };
-        for group in touched.chunk_by(|a, b| collection_of(&a.0) == collection_of(&b.0)) {
+        if self.tables.is_empty() {
+            return left;
+        }
+        self.read_changes(cx.state);
+        for group in self.touched.chunk_by(|a, b| collection_of(&a.0) == collection_of(&b.0)) {
             let Some(table) = self.tables.get_mut(collection_of(&group[0].0)) else { continue };
             self.version += 1;
             for &(_, number) in group {
@@ -179,18 +204,20 @@ impl Indexes {
             table.set_staged();
         }
         self.group_bytes = 0;
-        touched.clear();
-        touched.shrink_to(cx.config.limits.indexed_at_once);
-        cx.state.touched = Some(touched);
+        self.touched.clear();
+        self.touched.shrink_to(cx.config.limits.indexed_at_once);
         left
     }
 
     /// Does the indexing that is due at the end of a step. Call this after the changed documents were checked.
     pub(super) fn index_if_due(&mut self, cx: &mut Context<'_>) {
-        let Some(touched) = &cx.state.touched else { return };
-        let last = touched.last().and_then(|(_, number)| cx.state.numbered(*number));
+        if self.tables.is_empty() {
+            return;
+        }
+        self.read_changes(cx.state);
+        let last = self.touched.last().and_then(|(_, number)| cx.state.numbered(*number));
         self.group_bytes += last.map_or(0, |(_, document)| document.live_bytes());
-        if touched.len() >= cx.config.limits.indexed_together || self.group_bytes >= GROUP_BYTES_MAX {
+        if self.touched.len() >= cx.config.limits.indexed_together || self.group_bytes >= GROUP_BYTES_MAX {
             self.index_touched(cx);
         }
         // Extra ticks would change the simulator's runs. So its own indexes catch up in every step instead.
@@ -266,10 +293,6 @@ fn index_document(table: &mut Table, number: u32, cx: &Context<'_>) -> usize {
     table.staged.extend(table.indexes.iter().map(|field| (number, Some(reader.index_key(&field.path)))));
     let resolving = if reader.was_resolved() { document.pages().len() * CONTESTED_COST } else { 0 };
     table.indexes.len() + reader.decoded_bytes() / BYTES_PER_COST + resolving
-}
-
-fn has_touched(state: &State) -> bool {
-    state.touched.as_ref().is_some_and(|touched| !touched.is_empty())
 }
 
 impl Table {

@@ -119,8 +119,8 @@ fn concurrent_values_become_a_conflict_and_a_finding() {
     let sent = batch(&mut a, "c/1", json!({ "owner": "ada" }));
     b.put("c/1", json!({ "owner": "bob" }));
     gossip(&mut b, &mut Parked::default(), &sent);
-    let changed = b.state.take_changed();
-    b.conflicts.detect_in_changed(&changed, &mut lend!(conflicts, b, b.now));
+    b.conflicts.read_changes(&mut b.state);
+    b.conflicts.detect_in_changed(&["c/1".into()], &mut lend!(conflicts, b, b.now));
     assert!(matches!(&b.events()[..], [Event::ConflictDetected(conflict)] if conflict.siblings.len() == 2));
     assert!(matches!(b.conflicts.next_finding(), Some(Finding::Within(difference)) if difference.found.len() == 1));
 }

@@ -17,6 +17,7 @@
 //! Nothing here knows where the files are, or when a checkpoint is due.
 
 mod chain;
+mod change_log;
 mod cursor;
 mod format;
 mod news;
@@ -27,6 +28,7 @@ mod snapshot;
 mod tests;
 
 pub use chain::{Chain, Checkpoint};
+pub(super) use change_log::ChangeLog;
 pub use cursor::check_file;
 pub use format::{Blocks, FileWriter, HEADER_BYTES_MAX, Header};
 pub use news::Seen;

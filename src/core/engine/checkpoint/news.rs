@@ -3,6 +3,7 @@
 //! Hosts, agents and health checks report every few seconds, also in an idle cluster. A restored cluster has no use for
 //! these reports. So they cause no file, and travel with the next other change. So do collected removal records.
 
+use super::ChangeLog;
 use crate::clock::Clock;
 use crate::document::address::collection_of;
 use crate::document::view::EXISTENCE_KEY;
@@ -28,15 +29,16 @@ pub struct Seen {
 
 impl Seen {
     /// Moves to the present. Returns true if more than reports have changed.
-    pub(in crate::engine) fn advance(&mut self, state: &mut State, schemas: &Schemas) -> bool {
+    pub(in crate::engine) fn advance(&mut self, log: &mut ChangeLog, state: &mut State, schemas: &Schemas) -> bool {
+        let position = Some(log.cut(state));
         // The document may show no trace of a removal, because its removal record is collected already.
-        let (documents, removals) = (state.counts().documents, state.change_log.removals);
+        let (documents, removals) = (state.counts().documents, state.values_removed());
         let counts_differ = (documents, removals) != (self.documents, self.removals);
         let has_news = |name: &str| state.document(name).is_some_and(|it| is_news(name, it, &self.clock, schemas));
-        let changed = self.position.and_then(|position| state.change_log.since(position));
+        let changed = self.position.and_then(|position| log.since(position));
         let found = changed.is_none_or(|mut names| counts_differ || names.any(|name| has_news(name)));
-        let (log, clock) = (&mut state.change_log, state.clock().clone());
-        *self = Seen { ops: log.count_ops(&clock), position: Some(log.cut()), clock, documents, removals };
+        let clock = state.clock().clone();
+        *self = Seen { ops: log.count_ops(&clock), position, clock, documents, removals };
         found
     }
 }

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::format::{BLOCK_BYTES, BlockWriter, Blocks, FileWriter, Record};
 use super::pages::SavedPages;
-use super::{CheckpointError, Header};
+use super::{ChangeLog, CheckpointError, Header};
 use crate::clock::ReplicaId;
 use crate::document::codec::encode_serde;
 use crate::engine::consensus::Consensus;
@@ -42,7 +42,7 @@ pub struct Snapshot {
     replicas: ReplicaMark,
     /// Empty in a full checkpoint.
     parent: Mark,
-    /// The position in the change log of a replica.
+    /// The position in the feed of a replica.
     position: Option<(ReplicaId, u64)>,
 }
 
@@ -50,16 +50,11 @@ pub struct Snapshot {
 #[derive(Debug)]
 pub struct Part(Vec<Named>, Arc<SavedPages>);
 
-fn changed_since(mark: &Mark, cx: &Context<'_>) -> Option<Deferred<Vec<Named>>> {
-    let (_, position) = mark.position.filter(|(replica, _)| *replica == cx.own.id)?;
-    cx.state.changed_after(position)
-}
-
 impl Snapshot {
     /// A full snapshot of a store whose node does not run. It has no registers, because the votes of one node do not
     /// show what a majority has decided.
     pub fn of_store(loaded: Loaded, node: &str, at_ms: u64) -> Result<Self, CheckpointError> {
-        let (mut state, cluster) = (loaded.state, loaded.cluster.ok_or(CheckpointError::NoCluster)?);
+        let (state, cluster) = (loaded.state, loaded.cluster.ok_or(CheckpointError::NoCluster)?);
         let documents = state.snapshot().finish();
         let consensus = Consensus::load(loaded.ballots, 0, ReplicaId::from_bytes(&[0; 48]), std::iter::empty());
         let header = Header {
@@ -73,7 +68,7 @@ impl Snapshot {
             digest: state.digest(),
             registers: None,
             quorum: false,
-            ops: state.change_log.count_ops(state.clock()),
+            ops: ChangeLog::default().count_ops(state.clock()),
             token_max: consensus.token_max(),
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),
@@ -87,12 +82,17 @@ impl Snapshot {
         since: Option<&Mark>,
         registers: Option<Arc<Registers>>,
         token_max: u64,
+        log: &mut ChangeLog,
         cx: &mut Context<'_>,
     ) -> Result<Deferred<Self>, CheckpointError> {
         let cluster = cx.membership.cluster().ok_or(CheckpointError::NoCluster)?;
-        let (parent, changed) = since.and_then(|mark| Some((mark, changed_since(mark, cx)?))).unzip();
+        let position = Some((cx.own.id, log.cut(cx.state)));
+        let changed_since = |mark: &Mark| {
+            let (_, cut) = mark.position.filter(|(replica, _)| *replica == cx.own.id)?;
+            log.documents_since(cut, cx.state)
+        };
+        let (parent, changed) = since.and_then(|mark| Some((mark, changed_since(mark)?))).unzip();
         let documents = changed.unwrap_or_else(|| cx.state.snapshot());
-        let position = Some((cx.own.id, cx.state.change_log.cut()));
         let parent_id = parent.map(|mark| mark.id.clone());
         let header = Header {
             id: format!("cp-{}-{:08x}", cx.now.wall_ms, xxh3_64(&encode_serde(&(position, &parent_id))) as u32),
@@ -105,7 +105,7 @@ impl Snapshot {
             digest: cx.state.digest(),
             registers: registers.as_ref().map(|registers| registers.len() as u64),
             quorum: registers.is_some(),
-            ops: cx.state.change_log.count_ops(cx.state.clock()),
+            ops: log.count_ops(cx.state.clock()),
             token_max,
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),

@@ -10,7 +10,6 @@ use crate::document::{Edit, Write};
 use crate::engine::paxos::lock::RequestId;
 use crate::engine::paxos::message::LISTED_MAX;
 use crate::engine::paxos::{FieldsChange, QuorumReply, Registers};
-use crate::engine::state::change_log::NAMES_MAX;
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{Contents, Event};
 
@@ -68,7 +67,7 @@ fn an_incremental_checkpoint_has_catch_ups_and_collected_deletions_but_not_the_r
     assert!(next.header.changed < 10, "{:?}", next.header);
     assert_eq!(documents(&[&full], "notes/"), json!({ "notes/old": { "n": 1 } }));
     assert_eq!(documents(&[&full, &next], "notes/"), json!({ "notes/new": { "n": 2 } }));
-    (0..NAMES_MAX).for_each(|_| net.nodes[0].replica.state.change_log.note(&"other/1".into(), &mut 0));
+    net.nodes[0].replica.change_log.overflow();
     let after_overflow = take(&mut net, Some(&full.mark()), None);
     assert_eq!(after_overflow.header.changed, next.header.changed);
     assert_eq!(documents(&[&full, &after_overflow], "notes/"), json!({ "notes/new": { "n": 2 } }));

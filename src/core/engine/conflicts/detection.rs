@@ -34,8 +34,11 @@ const STEPS_PER_BYTE: u64 = 2;
 impl Conflicts {
     /// Checks the documents that changed. This costs nothing if they have no siblings and no rule reads them.
     pub(in crate::engine) fn detect_in_changed(&mut self, changed: &[Arc<str>], cx: &mut Context<'_>) {
-        let mut due: BTreeSet<Arc<str>> = std::mem::take(&mut cx.state.to_check).into_iter().collect();
-        due.extend(cx.state.sift_leftovers(Deleted::At(cx.now.mono_ms())));
+        let mut due = BTreeSet::new();
+        if !self.noted.stale.is_empty() || cx.state.has_unsifted() {
+            due = std::mem::take(&mut self.noted.stale).into_iter().collect();
+            due.extend(cx.state.sift_leftovers(Deleted::At(cx.now.mono_ms())));
+        }
         for id in changed.iter().filter_map(|name| name.strip_prefix(escalation::COLLECTION)?.strip_prefix('/')) {
             // A note about a conflict changes the state of the conflict.
             let Some(conflict) = self.get(id) else { continue };

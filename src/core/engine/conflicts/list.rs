@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::Documents;
 use super::across::Copying;
+use super::noted::Noted;
 use super::scans::Scans;
 use crate::conflict::detector::Settlement;
 use crate::conflict::{Conflict, Status, dispute};
@@ -48,6 +49,7 @@ pub struct Conflicts {
     pub(super) escalated_until: Option<Box<str>>,
     /// The time of the last search for overdue conflicts, in ms.
     pub(super) escalated_ms: u64,
+    pub(super) noted: Noted,
     pub(super) ledger: Ledger,
     pub(super) rows: Rows,
     pub(super) findings: VecDeque<Finding>,

@@ -4,6 +4,7 @@
 //! | file | purpose |
 //! |---|---|
 //! | `list` | the list of conflicts: by id, by document, by collection |
+//! | `noted` | reads the feed of changes |
 //! | `detection` | finds the conflicts of documents after a change |
 //! | `scans` | lists the documents that a new schema or policy affects |
 //! | `across` | checks rules over whole collections, from time to time |
@@ -16,6 +17,7 @@ mod across;
 mod detection;
 pub mod escalation;
 mod list;
+mod noted;
 mod reading;
 mod scans;
 mod siblings;

@@ -24,14 +24,20 @@ const REMOVED: &str = "removed";
 impl Conflicts {
     /// Records new concurrent values in the ledger.
     pub(super) fn record_siblings(&mut self, cx: &mut Context<'_>) {
-        if !cx.state.anchored.is_empty() {
-            std::mem::take(&mut cx.state.anchored).iter().for_each(|(name, field)| self.enter_edits(name, field, cx));
+        if !self.noted.edited_fields.is_empty() {
+            std::mem::take(&mut self.noted.edited_fields)
+                .iter()
+                .for_each(|(name, field)| self.enter_edits(name, field, cx));
         }
-        let mut siblings = std::mem::take(&mut cx.state.siblings);
+        if self.noted.siblings.is_empty() && self.noted.mixed.is_empty() {
+            return;
+        }
+        let mut siblings = std::mem::take(&mut self.noted.siblings);
         // Readers of these collections use all concurrent values. So no value is overruled. Listing them would flood
         // the ledger.
         siblings.retain(|sibling| ![MAILBOXES, REPEATS, DISPUTES].contains(&collection_of(&sibling.document)));
-        let mixed = cx.state.take_mixed();
+        let with_registers = |name: Arc<str>| cx.state.mixed_registers(&name).map(|registers| (name, registers));
+        let mixed = Vec::from_iter(std::mem::take(&mut self.noted.mixed).into_iter().filter_map(with_registers));
         if siblings.is_empty() && mixed.is_empty() {
             return;
         }

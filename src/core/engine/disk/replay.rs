@@ -153,8 +153,6 @@ impl Replay {
                 _ => {}
             }
         }
-        // These changes were reported before the restart.
-        state.take_changed();
         Ok(())
     }
 }

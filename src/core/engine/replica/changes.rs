@@ -64,7 +64,13 @@ impl Replica {
 
     /// Emits the names of the changed documents. Before that, the engine reads those that it uses itself.
     pub(super) fn emit_changes(&mut self, now: Now) {
-        let mut changed = self.state.take_changed();
+        let mut changed: Vec<Arc<str>> = Vec::new();
+        for change in self.state.read_changes(&mut self.emitted).iter().filter(|change| change.is_news) {
+            if changed.last().is_none_or(|last| !Arc::ptr_eq(last, &change.name)) {
+                changed.push(change.name.clone());
+            }
+        }
+        self.conflicts.read_changes(&mut self.state);
         if changed.is_empty() && !self.state.has_unsifted() {
             return;
         }

@@ -55,6 +55,7 @@ use super::vms::VmIndex;
 use super::write::LocalWrites;
 use super::{Config, Incident, Input, Loaded, Mutant, Now, Output};
 use crate::clock::{ClusterId, HybridClock, NodeId, ReplicaId, Slot};
+use crate::engine::checkpoint::ChangeLog;
 use crate::engine::conflicts::vote::Votes;
 use crate::engine::disk::salvage::Loss;
 use crate::engine::keys::Identity;
@@ -70,6 +71,8 @@ pub struct Replica {
     pub(super) config: Config,
     own: Identity,
     pub(crate) state: State,
+    /// The position in the feed up to which the changes were emitted.
+    emitted: u64,
     hybrid: HybridClock,
     /// The wall time of the previous start of this node, in ms. 0 if it is unknown.
     previous_start_ms: u64,
@@ -94,6 +97,7 @@ pub struct Replica {
     vms: VmIndex,
     audit: Audit,
     cuts: Cuts,
+    pub(super) change_log: ChangeLog,
     clock_reports: ClockReports,
     disk: Persistence,
     collector: Collector,
@@ -122,6 +126,7 @@ impl Replica {
         let replicas = state.replica_table().iter().map(|(of, id)| (*id, state.clock().get(of)));
         let own = Identity { id, slot, keys, started_ms: now.wall_ms };
         let mut replica = Self {
+            emitted: 0,
             hybrid,
             previous_start_ms: previous_start_ms(&state, id.node),
             arrivals: Arrivals::new(config.hooks.clone()),
@@ -144,6 +149,7 @@ impl Replica {
             vms: VmIndex::default(),
             audit: Audit::load(own.keys.clone(), audit),
             cuts: Cuts::default(),
+            change_log: ChangeLog::default(),
             clock_reports: ClockReports::default(),
             disk,
             collector: Collector::default(),
@@ -290,6 +296,9 @@ impl Replica {
             return;
         }
         self.indexes.index_if_due(&mut lend!(indexes, self));
+        self.change_log.read_changes(&mut self.state);
+        // The conflicts, the indexes and the change log have read at least as far.
+        self.state.forget_changes(self.emitted);
         if self.group.is_due(&self.config.limits, now) {
             lend!(ops, self, now).seal_group(None);
         }

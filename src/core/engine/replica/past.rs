@@ -84,7 +84,7 @@ impl Replica {
 
     /// True if more than reports have changed since `seen`. Then moves `seen` to the present.
     pub fn has_news(&mut self, seen: &mut Seen) -> bool {
-        seen.advance(&mut self.state, &self.schemas)
+        seen.advance(&mut self.change_log, &mut self.state, &self.schemas)
     }
 
     /// A checkpoint needs the writes of all members up to this time. The wall clock is not enough: if a member's clock
@@ -101,6 +101,7 @@ impl Replica {
         registers: Option<Arc<Registers>>,
         now: Now,
     ) -> Result<Deferred<checkpoint::Snapshot>, CheckpointError> {
-        checkpoint::Snapshot::take(since, registers, self.consensus.token_max(), &mut lend!(ops, self, now))
+        let token_max = self.consensus.token_max();
+        checkpoint::Snapshot::take(since, registers, token_max, &mut self.change_log, &mut lend!(ops, self, now))
     }
 }

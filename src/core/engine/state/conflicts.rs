@@ -1,7 +1,6 @@
 //! Tracks the documents with competing values, and the documents that must be checked. To *check* a document means to
 //! find and resolve its conflicts.
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -50,8 +49,8 @@ pub(super) struct ConflictState {
 const MIXED: u8 = 1;
 /// The result of the document's last check is cached.
 const CHECKED: u8 = 2;
-/// The document must be checked again, because it or its rules changed. If the document itself changed, it is also
-/// listed in `to_check`.
+/// The document must be checked again, because it or its rules changed. If the document itself changed, the feed
+/// says so too.
 const STALE: u8 = 4;
 
 impl ConflictState {
@@ -79,7 +78,7 @@ impl State {
                 let (document, key) = (stored.name.clone(), new.key.into());
                 Some(NewSibling { document, key, dot: entry.dot, at: entry.at, value })
             });
-            self.siblings.extend(siblings);
+            self.feed.entry(&stored.name, at).competition.get_or_insert_default().siblings.extend(siblings);
         }
     }
 
@@ -96,9 +95,8 @@ impl State {
                 self.note_kind_relation(at, cell.field, Some(key));
             }
         }
-        let name = &self.stored[at as usize].name;
-        if self.mixed.contains_key(name) && self.mixed_changed.last() != Some(name) {
-            self.mixed_changed.push(name.clone());
+        if self.mixed.contains_key(&self.stored[at as usize].name) {
+            self.changed(at).competition.get_or_insert_default().has_mixed_types = true;
         }
     }
 
@@ -140,18 +138,9 @@ impl State {
         }
     }
 
-    /// Returns the registers that have values of several types, grouped by document. Includes only documents that
-    /// changed since the last call.
-    pub(in crate::engine) fn take_mixed(&mut self) -> Vec<(Arc<str>, Vec<Box<str>>)> {
-        if self.mixed_changed.is_empty() {
-            return Vec::new();
-        }
-        let changed: BTreeSet<Arc<str>> = std::mem::take(&mut self.mixed_changed).into_iter().collect();
-        let registers = |name: Arc<str>| {
-            let registers = self.mixed.get(&name)?.iter().cloned().collect();
-            Some((name, registers))
-        };
-        changed.into_iter().filter_map(registers).collect()
+    /// The registers of a document that have values of several types. `None` if it has none.
+    pub(in crate::engine) fn mixed_registers(&self, name: &str) -> Option<Vec<Box<str>>> {
+        Some(self.mixed.get(name)?.iter().cloned().collect())
     }
 
     /// True if a register of the document has had values of several types at once.
@@ -165,8 +154,8 @@ impl State {
         let is_anchor = key.last() == anchors::ANCHORS.last() || key.last() == anchors::TIES.last();
         // An older value of another type can be the anchor, too.
         if is_anchor || stored.conflict.is(MIXED) && is_removal {
-            let field = CellKey::decode(key).map(|key| (stored.name.clone(), Box::from(key.field)));
-            self.anchored.extend(field);
+            let field = CellKey::decode(key).map(|key| Box::from(key.field));
+            self.changed(at).competition.get_or_insert_default().edited_fields.extend(field);
         }
     }
 
@@ -174,9 +163,8 @@ impl State {
     pub(super) fn queue_for_detection(&mut self, at: u32) {
         let conflict = self.stored[at as usize].conflict;
         if (conflict.contested > 0 || conflict.is(CHECKED)) && !conflict.is(STALE) {
-            let stored = &mut self.stored[at as usize];
-            stored.conflict.flags |= STALE;
-            self.to_check.push(stored.name.clone());
+            self.stored[at as usize].conflict.flags |= STALE;
+            self.changed(at).is_stale = true;
         }
     }
 
@@ -189,15 +177,24 @@ impl State {
         }
     }
 
-    /// Forgets the conflicts that ended during the replay of the log. The ledger recorded them before the restart.
+    /// The replayed changes were reported before the restart, and the ledger has recorded the conflicts that ended. So
+    /// only the values that still compete stay in the feed.
     pub(in crate::engine) fn finish_replay(&mut self) {
-        std::mem::take(&mut self.to_check).iter().for_each(|name| self.set_checked(name, false));
-        let mut siblings = std::mem::take(&mut self.siblings);
-        siblings.retain(|sibling| {
-            let cell = self.document(&sibling.document).and_then(|document| document.cell(&sibling.key));
-            cell.is_some_and(|cell| cell.valued().count() > 1 && cell.valued().any(|entry| entry.dot == sibling.dot))
-        });
-        self.siblings = siblings;
+        let mut feed = std::mem::take(&mut self.feed);
+        for change in feed.read(&mut 0) {
+            change.is_news = false;
+            if std::mem::take(&mut change.is_stale) {
+                self.set_checked(&change.name, false);
+            }
+            let Some(competition) = &mut change.competition else { continue };
+            competition.siblings.retain(|sibling| {
+                let cell = self.document(&sibling.document).and_then(|document| document.cell(&sibling.key));
+                cell.is_some_and(|cell| {
+                    cell.valued().count() > 1 && cell.valued().any(|entry| entry.dot == sibling.dot)
+                })
+            });
+        }
+        self.feed = feed;
     }
 
     /// Notes that the rules for this document changed.

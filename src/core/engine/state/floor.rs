@@ -20,7 +20,8 @@ impl State {
         self.journal.push(&Change::Floor(raised));
         self.floor.join(stable);
         let floor = self.floor.clone();
-        let (changed_before, touched) = (self.changed.len(), self.touched.take());
+        let mut position = self.feed.end();
+        self.feed.read(&mut position);
         let unsifted_before = self.leftovers.unsifted.len();
         for at in documents {
             let document = self.stored[at as usize].document.clone();
@@ -35,9 +36,8 @@ impl State {
             self.release_if_empty(at);
         }
         // Dropping removal records changes nothing that a reader could see.
-        self.changed.truncate(changed_before);
+        self.feed.read(&mut position).iter_mut().for_each(|it| (it.is_news, it.has_new_values) = (false, false));
         self.leftovers.unsifted.truncate(unsifted_before);
-        self.touched = touched;
     }
 
     /// Like [`State::raise_floor`], but stops below `goal` after about `most` documents.

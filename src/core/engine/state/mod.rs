@@ -5,12 +5,14 @@
 //! repairs and the replay of the log use it. [`State::raise_floor`] drops old removal records. All three end in
 //! `edit_cell`, which updates fingerprint, index and counts together with the entries, but logs nothing.
 //!
+//! All fields are private. The `clock` moves only in three methods, and other parts learn of changes from the `feed`.
+//!
 //! Nothing here decides if an op may be applied. See [`live`](super::gossip::live) and [`pull`](super::sync::pull).
 
-pub(super) mod change_log;
 mod clock;
 pub(super) mod compare;
 mod conflicts;
+mod feed;
 mod floor;
 mod index;
 mod join;
@@ -26,7 +28,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use change_log::ChangeLog;
 use conflicts::ConflictState;
 use index::DotIndex;
 use join::paired;
@@ -49,6 +50,7 @@ use crate::document::{CellRef, Document, EntryRef};
 use crate::engine::rows::journal::Journal;
 
 pub(super) use conflicts::NewSibling;
+pub(super) use feed::{Changed, Feed};
 pub(super) use index::Walk;
 pub use leftovers::Deleted;
 pub(super) use rows::ReplicaMark;
@@ -71,8 +73,8 @@ pub(super) struct Stored {
     /// True if the document has an expiry mark.
     is_expiring: bool,
     conflict: ConflictState,
-    /// See [`ChangeLog::note`].
-    listed: u64,
+    /// The position of the feed after the last change of its pages, or 0.
+    changed_at: u64,
 }
 
 const _: () = assert!(size_of::<Stored>() <= 64);
@@ -116,26 +118,15 @@ pub struct State {
     marked: BTreeSet<Arc<str>>,
     leftovers: Leftovers,
     dirty: DirtyRows,
-    pub(super) change_log: ChangeLog,
     journal: Journal,
-    /// Documents changed since the last [`State::take_changed`], in order, without consecutive duplicates.
-    changed: Vec<Arc<str>>,
-    /// The documents that the indexes must read again, with their numbers. `None` if there are no indexes.
-    pub(super) touched: Option<Vec<(Arc<str>, u32)>>,
+    feed: Feed,
+    /// How often a cell has lost a value without getting a new one.
+    values_removed: u64,
     added: Vec<(Dot, u32)>,
-    /// Changed documents that have siblings, or had some when they were checked. Each is listed once until it is
-    /// checked again.
-    pub(super) to_check: Vec<Arc<str>>,
     /// Documents with a contested register that has siblings.
     contested: BTreeSet<Arc<str>>,
-    /// Entries that became siblings and are not in the ledger yet. An entry may be listed more than once.
-    pub(super) siblings: Vec<NewSibling>,
-    /// The documents and fields in which an edit of a text may have lost against a removal.
-    pub(super) anchored: BTreeSet<(Arc<str>, Box<str>)>,
     /// Registers that have values of several types, by document.
     mixed: BTreeMap<Arc<str>, BTreeSet<Box<str>>>,
-    /// The documents in `mixed` that changed since the last [`State::take_mixed`].
-    mixed_changed: Vec<Arc<str>>,
     /// Buffers that are kept between calls, so that applying an op does not allocate new ones.
     scratch: Vec<u8>,
     scratch_old: Vec<u8>,
@@ -233,9 +224,24 @@ impl State {
         self.content_bytes + self.content_bytes / 8 + self.by_name.len() * DOCUMENT_BYTES
     }
 
-    /// The names of the documents that changed since the last call.
-    pub fn take_changed(&mut self) -> Vec<Arc<str>> {
-        std::mem::take(&mut self.changed)
+    /// The changes that some reader may not have seen yet.
+    pub(super) fn feed(&self) -> &Feed {
+        &self.feed
+    }
+
+    /// Returns the changes after a reader's position, and moves the position to the end of the feed.
+    pub(super) fn read_changes(&mut self, position: &mut u64) -> &mut [Changed] {
+        self.feed.read(position)
+    }
+
+    /// Drops the changes up to the lowest position of any reader. Without readers, pass `u64::MAX`.
+    pub fn forget_changes(&mut self, position: u64) {
+        self.feed.forget(position);
+    }
+
+    /// Rises whenever a cell loses a value without getting a new one.
+    pub(super) fn values_removed(&self) -> u64 {
+        self.values_removed
     }
 
     /// Applies one op: removes the entries that it supersedes, and adds the op's own entry (rule R5). The caller checks
@@ -310,7 +316,6 @@ impl State {
             self.queue_for_sifting(at);
         }
         mixed.iter().for_each(|key| self.note_kinds(at, key, true));
-        self.changed.clear();
     }
 
     /// Makes the next flush write the whole state. A state that did not come from the store needs this.
@@ -351,13 +356,17 @@ impl State {
             Touched::Gone(id) => self.dirty.gone(&stored.name, id),
             Touched::Nothing => {}
         }
-        self.change_log.note(&stored.name, &mut stored.listed);
-        self.touch(at);
         let is_news = self.note_change(at, key);
-        let stored = &self.stored[at as usize];
-        if is_news && self.changed.last().is_none_or(|last| !Arc::ptr_eq(last, &stored.name)) {
-            self.changed.push(stored.name.clone());
-        }
+        let stored = &mut self.stored[at as usize];
+        let change = self.feed.entry(&stored.name, at);
+        (change.is_news, change.has_new_values) = (change.is_news || is_news, true);
+        change.pages_since.get_or_insert(stored.changed_at);
+        stored.changed_at = self.feed.end();
+    }
+
+    /// The entry of the feed for a change of the document with this number.
+    fn changed(&mut self, at: u32) -> &mut Changed {
+        self.feed.entry(&self.stored[at as usize].name, at)
     }
 
     /// Updates fingerprint, index and counts when the entries of a cell change from `old` to `new`. Both are in order
@@ -381,7 +390,7 @@ impl State {
                 _ => {}
             }
         }
-        self.change_log.removals += u64::from(has < had && !has_new_value);
+        self.values_removed += u64::from(has < had && !has_new_value);
         self.counts.cells = self.counts.cells + usize::from(old.packed.is_empty()) - usize::from(new.packed.is_empty());
         let bytes = |cell: CellRef<'_>| if cell.packed.is_empty() { 0 } else { packed_len(&cell) };
         self.content_bytes = self.content_bytes + bytes(new) - bytes(old);
@@ -457,7 +466,9 @@ impl State {
             return;
         }
         if self.by_name.remove(at, stored.hash) {
-            self.change_log.note_gone(&stored.name, stored.listed);
+            if stored.changed_at > 0 {
+                self.feed.entry(&stored.name, at).is_gone = true;
+            }
             self.deleted.remove(&stored.name).or_else(|| self.ordered.remove(&stored.name));
             self.content_bytes -= stored.name.len();
             self.free.push(at);

@@ -40,18 +40,10 @@ impl State {
         range.into_iter().flatten().map(|(name, number)| (name, *number))
     }
 
-    /// Notes that the values of a document may have changed. This costs nothing while there are no indexes.
-    pub(super) fn touch(&mut self, number: u32) {
-        let Some(touched) = &mut self.touched else { return };
-        let name = &self.stored[number as usize].name;
-        if touched.last().is_none_or(|(last, _)| !Arc::ptr_eq(last, name)) {
-            touched.push((name.clone(), number));
-        }
-    }
-
+    /// Notes that readers may see other values of a document, although no cell has changed.
     pub(in crate::engine) fn touch_named(&mut self, name: &str) {
-        if let Some(number) = self.touched.as_ref().and_then(|_| self.find(name)) {
-            self.touch(number);
+        if let Some(number) = self.find(name) {
+            self.changed(number).has_new_values = true;
         }
     }
 }

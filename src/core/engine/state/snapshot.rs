@@ -13,8 +13,6 @@ use crate::engine::work::{Budget, Deferred, cost_of};
 
 /// A group of documents ends at this [cost](cost_of). Later passes over a snapshot take each group whole.
 const GROUP_COST: usize = 1_024;
-/// Up to this number of changed documents, the list of changes is faster than a scan of the snapshot.
-const LOOKED_UP_MAX: usize = 1_024;
 
 /// A document with its name.
 pub(in crate::engine) type Named = (Arc<str>, Document);
@@ -60,26 +58,26 @@ impl State {
         })
     }
 
-    /// The documents that changed after a position of the change log, in order of names. A document that has left the
-    /// state is empty. `None` if some of them are forgotten.
-    pub(in crate::engine) fn changed_after(&self, position: u64) -> Option<Deferred<Vec<Named>>> {
-        let listed = self.change_log.since(position);
-        let (table, documents): (_, Vec<Named>) = match listed {
-            Some(names) if names.len() <= LOOKED_UP_MAX => {
-                let share = |name: &Arc<str>| (name.clone(), self.document(name).cloned().unwrap_or_default());
-                (Table::default(), names.map(share).collect())
-            }
-            _ => {
-                let gone = self.change_log.gone_since(position)?;
-                (self.stored.clone(), gone.map(|name| (name.clone(), Document::default())).collect())
-            }
-        };
-        Some(Deferred::new(move || {
-            let changed = table.iter().filter(|stored| stored.listed > position).filter_map(Stored::share);
-            let documents = changed.chain(documents).collect();
+    /// The documents with these names, in order. One that is not in the state is empty.
+    pub(in crate::engine) fn snapshot_of<'a>(&self, names: impl Iterator<Item = &'a Arc<str>>) -> Deferred<Vec<Named>> {
+        let documents = names.map(|name| (name.clone(), self.document(name).cloned().unwrap_or_default())).collect();
+        Deferred::new(move || sorted(documents))
+    }
+
+    /// The documents whose pages changed after a position of the feed, in order of names. Those in `gone` are added as
+    /// empty documents, unless they are in the state again.
+    pub(in crate::engine) fn snapshot_after<'a>(
+        &self,
+        position: u64,
+        gone: impl Iterator<Item = &'a Arc<str>>,
+    ) -> Deferred<Vec<Named>> {
+        let (table, gone) = (self.stored.clone(), Vec::from_iter(gone.map(|name| (name.clone(), Document::default()))));
+        Deferred::new(move || {
+            let changed = table.iter().filter(|stored| stored.changed_at > position).filter_map(Stored::share);
+            let documents = changed.chain(gone).collect();
             drop(table);
             sorted(documents)
-        }))
+        })
     }
 }
 

@@ -1,0 +1,125 @@
+//! The feed of changes. The state adds to it, and knows none of its readers.
+//!
+//! A *position* is the number of changes so far. Each reader keeps its own, and the replica drops what all have read.
+//! So the feed rarely holds more than the changes of one step.
+
+use std::sync::Arc;
+
+use super::NewSibling;
+
+/// A start or a catch-up can change millions of documents. Afterwards, the feed shrinks to this capacity.
+const CAPACITY_KEPT: usize = 1_024;
+
+/// What happened to one document. Changes of the same document that follow each other share an entry.
+#[derive(Debug)]
+pub(in crate::engine) struct Changed {
+    pub name: Arc<str>,
+    /// See [`State::numbered`](super::State::numbered).
+    pub number: u32,
+    /// Watchers must be told.
+    pub is_news: bool,
+    /// Readers may see other values, because a cell or the resolution of a conflict has changed.
+    pub has_new_values: bool,
+    /// The result of its last check for conflicts no longer holds.
+    pub is_stale: bool,
+    /// It has left the state.
+    pub is_gone: bool,
+    /// Set if its pages have changed: the position after their previous change, or 0.
+    pub pages_since: Option<u64>,
+    pub competition: Option<Box<Competition>>,
+}
+
+/// The values of a document that compete with others.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct Competition {
+    /// The entries that became siblings. An entry may be listed more than once.
+    pub siblings: Vec<NewSibling>,
+    /// The fields in which an edit of a text may have lost against a removal.
+    pub edited_fields: Vec<Box<str>>,
+    /// A register has values of several types.
+    pub has_mixed_types: bool,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::engine) struct Feed {
+    changes: Vec<Changed>,
+    /// The position before the first of them.
+    start: u64,
+    /// The furthest position of a reader. It would miss an addition to an entry that it has read.
+    read: u64,
+}
+
+impl Feed {
+    /// The position after the last change.
+    pub fn end(&self) -> u64 {
+        self.start + self.changes.len() as u64
+    }
+
+    /// The changes after a reader's position.
+    pub fn after(&self, position: u64) -> &[Changed] {
+        &self.changes[position.saturating_sub(self.start) as usize..]
+    }
+
+    /// Returns the changes after a reader's position, and moves the position to the end.
+    pub(super) fn read(&mut self, position: &mut u64) -> &mut [Changed] {
+        self.read = self.end();
+        let from = std::mem::replace(position, self.read).saturating_sub(self.start);
+        &mut self.changes[from as usize..]
+    }
+
+    /// Drops the changes up to a position.
+    pub(super) fn forget(&mut self, position: u64) {
+        if position > self.start {
+            let count = position.min(self.end()) - self.start;
+            self.changes.drain(..count as usize);
+            self.changes.shrink_to(CAPACITY_KEPT);
+            self.start += count;
+        }
+    }
+
+    /// The entry for a change of this document.
+    pub(super) fn entry(&mut self, name: &Arc<str>, number: u32) -> &mut Changed {
+        let is_open = self.read < self.end() && self.changes.last().is_some_and(|last| Arc::ptr_eq(&last.name, name));
+        if !is_open {
+            self.changes.push(Changed {
+                name: name.clone(),
+                number,
+                is_news: false,
+                has_new_values: false,
+                is_stale: false,
+                is_gone: false,
+                pages_since: None,
+                competition: None,
+            });
+        }
+        let last = self.changes.len() - 1;
+        &mut self.changes[last]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(changes: &[Changed]) -> Vec<&str> {
+        changes.iter().map(|change| &*change.name).collect()
+    }
+
+    #[test]
+    fn each_reader_gets_each_change_whatever_the_others_have_read() {
+        let (mut feed, [a, b]) = (Feed::default(), ["c/a", "c/b"].map(Arc::<str>::from));
+        let (mut quick, mut slow) = (0, 0);
+        for name in [&a, &a, &b] {
+            feed.entry(name, 0);
+        }
+        assert_eq!(names(feed.read(&mut quick)), ["c/a", "c/b"]);
+        feed.entry(&b, 0);
+        assert_eq!(names(feed.read(&mut quick)), ["c/b"], "an entry that was read takes no further change");
+        feed.forget(quick.min(slow));
+        assert_eq!(names(feed.read(&mut slow)), ["c/a", "c/b", "c/b"]);
+        feed.forget(quick.min(slow));
+        assert!(feed.after(0).is_empty());
+        feed.entry(&a, 0);
+        assert_eq!((names(feed.after(slow)), feed.end()), (vec!["c/a"], 4));
+    }
+}
