@@ -1,7 +1,12 @@
-//! The context of the parts that write ops, apply them, or exchange them with peers.
+//! The two contexts of the parts that write ops, apply them, or exchange them with peers.
+//!
+//! Most of these parts only talk. They get a [`LinkContext`], with which they cannot change a cell or the clock. The few
+//! that do that get a [`DataContext`].
+
+use std::ops::Deref;
 
 use super::arrivals::Arrivals;
-use super::keys::{Identity, Keys};
+use super::keys::Identity;
 use super::members::Membership;
 use super::members::fence::Fences;
 use super::members::peer::Peers;
@@ -11,11 +16,11 @@ use super::outgoing::Group;
 use super::schemas::Schemas;
 use super::state::State;
 use super::{Config, Now};
-use crate::clock::{HybridClock, NodeId};
+use crate::clock::{HybridClock, NodeId, ReplicaId, Slot};
 use crate::document::batch::OpRef;
 
-/// The data and the links, lent to one part for one call.
-pub(super) struct Context<'a> {
+/// Lent to a part that changes documents: by a local write, a received batch, or the end of a catch-up.
+pub(super) struct DataContext<'a> {
     pub now: Now,
     pub config: &'a Config,
     pub own: &'a Identity,
@@ -26,14 +31,59 @@ pub(super) struct Context<'a> {
     pub arrivals: &'a mut Arrivals,
     pub fences: &'a mut Fences,
     pub group: &'a mut Group,
+    /// Only [`DataContext::links`] can send.
+    pub peers: ReadOnly<'a, Peers>,
+    pub out: &'a mut Outbox,
+}
+
+/// Lent to a part that talks to peers.
+pub(super) struct LinkContext<'a> {
+    pub now: Now,
+    pub config: &'a Config,
+    pub own: &'a Identity,
+    pub membership: &'a Membership,
+    pub state: ReadOnly<'a, State>,
+    pub hybrid: &'a mut HybridClock,
+    pub fences: &'a mut Fences,
+    pub group: ReadOnly<'a, Group>,
     pub peers: &'a mut Peers,
     pub out: &'a mut Outbox,
 }
 
-impl Context<'_> {
+/// A part can read the value, but only the methods of its context can change it.
+pub(super) struct ReadOnly<'a, T>(&'a mut T);
+
+impl<'a, T> ReadOnly<'a, T> {
+    pub fn new(value: &'a mut T) -> Self {
+        Self(value)
+    }
+}
+
+impl<T> Deref for ReadOnly<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.0
+    }
+}
+
+impl DataContext<'_> {
+    pub fn links(&mut self) -> LinkContext<'_> {
+        let Self { now, config, own, membership, state, hybrid, fences, group, peers, out, .. } = self;
+        let (state, group, peers) = (ReadOnly(&mut **state), ReadOnly(&mut **group), &mut *peers.0);
+        LinkContext { now: *now, config, own, membership, state, hybrid, fences, group, peers, out }
+    }
+}
+
+impl LinkContext<'_> {
     /// See [`Peers::send`].
     pub fn send(&mut self, peer: NodeId, message: &Message<'_>) {
         self.peers.send(peer, message, self.state.replica_table(), self.out);
+    }
+
+    /// The slot of a replica that a peer has named. See [`State::intern`].
+    pub fn intern(&mut self, id: ReplicaId) -> Option<Slot> {
+        self.state.0.intern(id)
     }
 
     /// Signs and sends the own ops that wait. Call this before you show this node's clock to anybody, so that the
@@ -47,11 +97,11 @@ impl Context<'_> {
     pub fn seal_group(&mut self, last: Option<&OpRef<'_>>) {
         if !self.group.is_empty() {
             self.send_sealed();
-            self.group.seal(last, self.own, self.state, self.out, self.now);
+            self.group.0.seal(last, self.own, self.state.0, self.out, self.now);
         }
     }
 
-    pub fn send_sealed(&mut self) {
-        self.group.send_sealed(self.own, self.membership.tree(), self.state, self.peers, self.config, self.out);
+    fn send_sealed(&mut self) {
+        self.group.0.send_sealed(self.own, self.membership.tree(), &self.state, self.peers, self.config, self.out);
     }
 }

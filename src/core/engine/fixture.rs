@@ -95,7 +95,7 @@ impl Fixture {
     pub fn put(&mut self, document: &str, fields: Json) {
         let Json::Object(fields) = fields else { panic!("fields are an object") };
         let (mut local, address) = (LocalWrites::new(), Address::parse(document).unwrap());
-        let cx = &mut lend!(ops, self, self.now);
+        let cx = &mut lend!(data, self, self.now);
         let ops = local.plan(&[(address.clone(), Write::Put(fields))], &Drafts::inline(), cx).unwrap();
         local.commit(&Vec::from_iter(ops.into_iter().map(|(_, op)| (&address, op))), Awaited::Here, cx).unwrap();
     }

@@ -50,7 +50,7 @@ fn receive(to: &mut Fixture, sent: &[Arc<[u8]>], mut handle: impl FnMut(&mut Fix
 /// Writes one batch, and returns its messages.
 fn batch(at: &mut Fixture, document: &str, fields: serde_json::Value) -> Vec<Arc<[u8]>> {
     at.put(document, fields);
-    lend!(ops, at, at.now).flush_group();
+    lend!(links, at, at.now).flush_group();
     at.sent()
 }
 
@@ -58,7 +58,7 @@ fn gossip(to: &mut Fixture, parked: &mut Parked, sent: &[Arc<[u8]>]) {
     let (from, mut sync) = (to.peers.linked()[0], Synchronizer::new(&to.config.incarnation, to.now));
     receive(to, sent, |to, message, slots| {
         let Message::Batch { batch, prompt } = message else { panic!("{message:?}") };
-        parked.on_batch(from, &batch, prompt, slots, &mut sync, &mut lend!(ops, to, to.now)).unwrap();
+        parked.on_batch(from, &batch, prompt, slots, &mut sync, &mut lend!(data, to, to.now)).unwrap();
     });
 }
 
@@ -80,13 +80,15 @@ fn a_catch_up_brings_the_documents_in_one_step() {
     // The lost batches have announced the replica, so start on a new link.
     a.link(b.own.id);
     let (a_id, b_id, mut finished) = (a.own.id.node, b.own.id.node, Vec::new());
-    puller.want_pull(a_id, &mut lend!(ops, b, b.now));
+    puller.want_pull(a_id, &mut lend!(links, b, b.now));
     receive(&mut a, &b.sent(), |a, message, slots| {
-        assert!(server.handle_message(b_id, message, slots, &mut lend!(ops, a, a.now)).unwrap().is_none());
+        server.handle_message(b_id, message, slots, &mut lend!(links, a, a.now)).unwrap();
+        assert!(server.finish_if_complete(&mut lend!(data, a, a.now)).is_none());
     });
     receive(&mut b, &a.sent(), |b, message, slots| {
+        puller.handle_message(a_id, message, slots, &mut lend!(links, b, b.now)).unwrap();
         assert_eq!(b.state.counts().documents, 0);
-        finished.extend(puller.handle_message(a_id, message, slots, &mut lend!(ops, b, b.now)).unwrap());
+        finished.extend(puller.finish_if_complete(&mut lend!(data, b, b.now)));
     });
     assert!(matches!(finished[..], [Finished::CatchUp { has_data: false, .. }]));
     assert_eq!(b.state.digests(), a.state.digests());
@@ -97,16 +99,16 @@ fn a_fence_quarantines_later_batches_until_it_is_released() {
     let ((mut a, mut b), mut parked) = (pair(), Parked::default());
     let (replica, by, reason) = (a.own.id.to_string(), "ada".into(), String::new());
     let fence = Fence { replica, version: 1, seq: 0, state: FenceState::Fenced, by, reason, at_ms: 0 };
-    parked.on_fence(a.own.id, fence.clone(), &mut lend!(ops, b, b.now));
+    parked.on_fence(a.own.id, fence.clone(), &mut lend!(data, b, b.now));
     gossip(&mut b, &mut parked, &batch(&mut a, "c/1", json!({ "n": 1 })));
     assert_eq!((b.get("c/1"), b.out.tally.batches_quarantined), (json!(null), 1));
 
-    Parked::default().on_fence(a.own.id, fence.clone(), &mut lend!(ops, a, a.now));
+    Parked::default().on_fence(a.own.id, fence.clone(), &mut lend!(data, a, a.now));
     assert!(matches!(check_fences(1, &a.fences, &a.state), Err(WriteError::Fenced { seq: 0, .. })));
 
     let released = Fence { version: 2, state: FenceState::Released, ..fence };
-    parked.on_fence(a.own.id, released, &mut lend!(ops, b, b.now));
-    parked.take_in_released(&mut Synchronizer::new(&b.config.incarnation, b.now), &mut lend!(ops, b, b.now));
+    parked.on_fence(a.own.id, released, &mut lend!(data, b, b.now));
+    parked.take_in_released(&mut Synchronizer::new(&b.config.incarnation, b.now), &mut lend!(data, b, b.now));
     assert_eq!(b.get("c/1"), json!({ "n": 1 }));
 }
 
@@ -180,13 +182,13 @@ fn a_clock_report_counts_once_its_ops_are_durable() {
         b.own.id.node,
         Beat::Steady,
         a.consensus.electorate(),
-        &mut lend!(ops, a, a.now),
+        &mut lend!(links, a, a.now),
     );
     let mut reported = Clock::new();
     receive(&mut b, &a.sent(), |b, message, _| {
         if let Message::ClockReport(report) = message {
             reported = report.clock.clone();
-            reports.on_report(from, report, b.consensus.electorate(), &Clock::new(), &mut lend!(ops, b, b.now));
+            reports.on_report(from, report, b.consensus.electorate(), &Clock::new(), &mut lend!(links, b, b.now));
         }
     });
     assert_eq!(reports.heard_until(&from).ms(), 0);

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use super::Event;
-use super::context::Context;
+use super::context::LinkContext;
 use super::members::Electorate;
 use super::members::member::Members;
 use super::message::{Beat, ClockReport, Message};
@@ -81,7 +81,13 @@ impl ClockReports {
     }
 
     /// Call this after each heartbeat.
-    pub(super) fn send_if_due(&mut self, peer: NodeId, beat: Beat, electorate: Electorate<'_>, cx: &mut Context<'_>) {
+    pub(super) fn send_if_due(
+        &mut self,
+        peer: NodeId,
+        beat: Beat,
+        electorate: Electorate<'_>,
+        cx: &mut LinkContext<'_>,
+    ) {
         let Some(link) = cx.peers.established(&peer) else { return };
         let is_due = link.clock_reported_ms.is_none_or(|at_ms| cx.now.mono_ms() >= at_ms + REPORT_EVERY_MS);
         if is_due && (beat == Beat::Steady || electorate.votes_here() || votes(&peer, electorate)) {
@@ -93,12 +99,12 @@ impl ClockReports {
     }
 
     /// Sends clock reports that these peers must answer.
-    pub(super) fn ask(&mut self, peers: &[NodeId], electorate: Electorate<'_>, cx: &mut Context<'_>) {
+    pub(super) fn ask(&mut self, peers: &[NodeId], electorate: Electorate<'_>, cx: &mut LinkContext<'_>) {
         self.send(peers, true, electorate, cx);
     }
 
     /// Call this once for each round of heartbeats. A voter asks the members for those that have no link to them.
-    pub(super) fn answer_requests(&mut self, electorate: Electorate<'_>, cx: &mut Context<'_>) {
+    pub(super) fn answer_requests(&mut self, electorate: Electorate<'_>, cx: &mut LinkContext<'_>) {
         let Some(latest) = self.requests.values().map(|(at, _)| *at).max() else { return };
         self.summarize(electorate, cx);
         let (final_until, now_ms) = (self.summary.0.final_until, cx.now.mono_ms());
@@ -112,7 +118,7 @@ impl ClockReports {
         }
     }
 
-    fn summarize(&mut self, electorate: Electorate<'_>, cx: &Context<'_>) {
+    fn summarize(&mut self, electorate: Electorate<'_>, cx: &LinkContext<'_>) {
         // A node that has not caught up may not know all members.
         let heard = self.heard(cx.membership.members(), cx.own.id.node).filter(|_| cx.membership.has_current_data());
         let (is_voter, mut down, mut until) = (electorate.votes_here(), BTreeMap::new(), None::<HybridTime>);
@@ -125,7 +131,7 @@ impl ClockReports {
         self.summary = (Summary { final_until: until.unwrap_or_default(), down }, cx.now.mono_ms() + REPORT_EVERY_MS);
     }
 
-    fn send(&mut self, to: &[NodeId], asks: bool, electorate: Electorate<'_>, cx: &mut Context<'_>) {
+    fn send(&mut self, to: &[NodeId], asks: bool, electorate: Electorate<'_>, cx: &mut LinkContext<'_>) {
         // An earlier summary stays true. A voter of a large cluster sends too many reports to visit all members for
         // each.
         if cx.membership.tree().is_none() || cx.now.mono_ms() >= self.summary.1 {
@@ -147,7 +153,7 @@ impl ClockReports {
         mut report: ClockReport,
         electorate: Electorate<'_>,
         durable: &Clock,
-        cx: &mut Context<'_>,
+        cx: &mut LinkContext<'_>,
     ) {
         let ahead_ms = report.at.ms().saturating_sub(cx.now.wall_ms);
         // If the sender's clock is ahead, somebody may correct it. Its next ops then have earlier stamps.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 use self::inheritance::Inheritance;
-use super::context::Context;
+use super::context::DataContext;
 use super::members::Membership;
 use super::members::fence::{Fence, FenceState, Fences};
 use super::schemas::Schemas;
@@ -290,7 +290,7 @@ impl LocalWrites {
         &self,
         writes: &[(Address, Write)],
         drafts: &Drafts,
-        cx: &Context<'_>,
+        cx: &DataContext<'_>,
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
         let basis = Basis {
             target: &|n| (cx.state.document(writes[n].0.as_str()), &**cx.schemas.of(writes[n].0.collection()).0),
@@ -328,7 +328,7 @@ impl LocalWrites {
         planned: Vec<(usize, PlannedOp)>,
         inheritance: &mut Inheritance,
         awaited: Awaited,
-        cx: &mut Context<'_>,
+        cx: &mut DataContext<'_>,
     ) -> Result<u64, WriteError> {
         let mut planned: Vec<(&Address, PlannedOp)> = planned.into_iter().map(|(n, op)| (&writes[n].0, op)).collect();
         if cx.config.planted(Mutant::StableBase) {
@@ -346,7 +346,7 @@ impl LocalWrites {
         &mut self,
         planned: &[(&Address, PlannedOp)],
         awaited: Awaited,
-        cx: &mut Context<'_>,
+        cx: &mut DataContext<'_>,
     ) -> Result<u64, WriteError> {
         let ops = || planned.iter().map(|(address, op)| (*address, op));
         let is_large =
@@ -359,7 +359,7 @@ impl LocalWrites {
         let at = cx.hybrid.stamp_after(replaced, cx.now.wall_ms);
         check_own_clock(cx);
         if is_large || !cx.group.has_room_for(planned.len(), &cx.config.limits) {
-            cx.flush_group();
+            cx.links().flush_group();
         }
         let is_burst = cx.group.is_burst(&cx.config.limits, cx.now);
         let seq = self.apply_own(planned, is_large, at, cx);
@@ -377,7 +377,7 @@ impl LocalWrites {
         planned: &[(&Address, PlannedOp)],
         is_large: bool,
         at: HybridTime,
-        cx: &mut Context<'_>,
+        cx: &mut DataContext<'_>,
     ) -> u64 {
         let mut seq = cx.state.clock().get(cx.own.slot);
         for (n, (address, op)) in planned.iter().enumerate() {
@@ -396,11 +396,11 @@ impl LocalWrites {
             cx.state.apply(dot, &op);
             cx.group.push(dot, &op);
             if is_large && n + 1 == planned.len() {
-                cx.seal_group(Some(&op));
+                cx.links().seal_group(Some(&op));
             }
             if cx.config.planted(Mutant::TornTransaction) {
                 cx.state.advance_clock(cx.own.slot, seq);
-                cx.flush_group();
+                cx.links().flush_group();
             }
         }
         cx.state.advance_clock(cx.own.slot, seq);
@@ -410,14 +410,14 @@ impl LocalWrites {
     }
 }
 
-fn with_stable_base(address: &Address, op: &PlannedOp, cx: &Context<'_>) -> Option<Vec<u8>> {
+fn with_stable_base(address: &Address, op: &PlannedOp, cx: &DataContext<'_>) -> Option<Vec<u8>> {
     let state = crate::crdt::State::of(cx.state.document(address.as_str())?.cell(&op.key)?, cx.state.replica_table());
     let replaced = register::latest(&state.live)?;
     based::with_stable_base(op.value.as_ref()?, replaced, cx.membership.overview().stable.covers(replaced.dot))
 }
 
 /// The latest stamp of the entries that the ops replace. In the history, a value must not end before it begins.
-fn latest_replaced(planned: &[(&Address, PlannedOp)], cx: &Context<'_>) -> HybridTime {
+fn latest_replaced(planned: &[(&Address, PlannedOp)], cx: &DataContext<'_>) -> HybridTime {
     // Usually the clock has seen every stamp, so no cell must be read.
     if cx.hybrid.has_seen(cx.state.latest()) || cx.config.planted(Mutant::StampBelowReplaced) {
         return HybridTime(0);
@@ -430,7 +430,7 @@ fn latest_replaced(planned: &[(&Address, PlannedOp)], cx: &Context<'_>) -> Hybri
 }
 
 /// Keeps an incident raised while the host's clock is behind the timestamps that this node gives its writes.
-fn check_own_clock(cx: &mut Context<'_>) {
+fn check_own_clock(cx: &mut DataContext<'_>) {
     let is_behind = |incident: &Incident| matches!(incident, Incident::ClockBehind { .. });
     let Some(behind_ms) = cx.hybrid.behind_ms(cx.now.wall_ms) else { return cx.out.lift_incidents(is_behind) };
     if !cx.out.has_incident(is_behind) {

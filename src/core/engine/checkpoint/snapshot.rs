@@ -12,7 +12,7 @@ use super::{ChangeLog, CheckpointError, Header};
 use crate::clock::ReplicaId;
 use crate::document::codec::encode_serde;
 use crate::engine::consensus::Consensus;
-use crate::engine::context::Context;
+use crate::engine::context::DataContext;
 use crate::engine::paxos::Registers;
 use crate::engine::state::{Named, ReplicaMark};
 use crate::engine::{Deferred, Loaded, Mutant};
@@ -83,7 +83,7 @@ impl Snapshot {
         registers: Option<Arc<Registers>>,
         token_max: u64,
         log: &mut ChangeLog,
-        cx: &mut Context<'_>,
+        cx: &mut DataContext<'_>,
     ) -> Result<Deferred<Self>, CheckpointError> {
         let cluster = cx.membership.cluster().ok_or(CheckpointError::NoCluster)?;
         let position = Some((cx.own.id, log.cut(cx.state)));

@@ -1,7 +1,7 @@
 //! Deletes removal records once the members have them.
 
 use crate::clock::Clock;
-use crate::engine::context::Context;
+use crate::engine::context::DataContext;
 use crate::engine::state::State;
 
 /// The floor travels as a difference from the clock. So it also rises without removal records, once it lacks this many
@@ -21,14 +21,14 @@ pub(in crate::engine) struct Collector {
 impl Collector {
     /// Starts to drop the removal records that the clean-up clock covers. If there are too many, the collection floor
     /// rises without waiting for any member. Rule R3 makes both safe: a member below the floor compares its state.
-    pub fn start(&mut self, durable: &Clock, cx: &mut Context<'_>) {
+    pub fn start(&mut self, durable: &Clock, cx: &mut DataContext<'_>) {
         if let Some(floor) = next_floor(durable, cx) {
             self.raise_to(&floor, cx);
         }
     }
 
     /// Starts to raise the collection floor to `floor`, which must be durable here.
-    pub fn raise_to(&mut self, floor: &Clock, cx: &mut Context<'_>) {
+    pub fn raise_to(&mut self, floor: &Clock, cx: &mut DataContext<'_>) {
         self.goal.get_or_insert_default().join(floor);
         self.step(cx);
     }
@@ -38,7 +38,7 @@ impl Collector {
         self.goal.is_some() && !state.needs_flush()
     }
 
-    pub fn step(&mut self, cx: &mut Context<'_>) {
+    pub fn step(&mut self, cx: &mut DataContext<'_>) {
         let Some(goal) = &self.goal else { return };
         cx.state.raise_floor_towards(goal, cx.config.limits.visited_at_once / DOCUMENT_COST);
         cx.out.commit.touch();
@@ -47,7 +47,7 @@ impl Collector {
 }
 
 /// `None` if the floor stays.
-fn next_floor(durable: &Clock, cx: &mut Context<'_>) -> Option<Clock> {
+fn next_floor(durable: &Clock, cx: &mut DataContext<'_>) -> Option<Clock> {
     let overview = cx.membership.overview();
     let (records, state) = (cx.state.counts().removal_records, &mut *cx.state);
     state.plant_forgotten_replica(&overview.stable, cx.own.slot);

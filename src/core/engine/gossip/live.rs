@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use crate::clock::{Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OwnSlots, PeerSlots, chain};
 use crate::document::codec::DecodeError;
-use crate::engine::context::Context;
+use crate::engine::context::{DataContext, LinkContext};
 use crate::engine::io::Signed;
 use crate::engine::members::fence::{Fence, FenceState};
 use crate::engine::outgoing::send_live;
@@ -66,9 +66,9 @@ impl Parked {
     }
 
     /// Enforces a fence. If it discards the later writes of the replica, they no longer wait here.
-    pub(in crate::engine) fn on_fence(&mut self, replica: ReplicaId, fence: Fence, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn on_fence(&mut self, replica: ReplicaId, fence: Fence, cx: &mut DataContext<'_>) {
         let Some(slot) = cx.state.intern(replica) else { return };
-        if cx.fences.enforce(slot, fence, cx.state.replica_table(), cx.peers, cx.out, cx.now) {
+        if cx.fences.enforce(slot, fence, cx.state.replica_table(), &cx.peers, cx.out, cx.now) {
             let keys: Vec<_> = self.batches.range((slot, 0)..=(slot, u64::MAX)).map(|(key, _)| *key).collect();
             keys.into_iter().for_each(|key| drop(self.remove(key)));
         }
@@ -95,13 +95,14 @@ impl Parked {
         prompt: bool,
         table: &PeerSlots,
         sync: &mut Synchronizer,
-        cx: &mut Context<'_>,
+        cx: &mut DataContext<'_>,
     ) -> Result<(), DecodeError> {
-        let Some(link) = cx.peers.link_mut(&from) else { return Ok(()) };
+        let LinkContext { peers, out, .. } = cx.links();
+        let Some(link) = peers.link_mut(&from) else { return Ok(()) };
         link.unreported_bytes += batch.ops.len();
         if prompt {
             link.awaited = Some(Dot::new(batch.replica, batch.last()));
-            cx.out.commit.hurry();
+            out.commit.hurry();
         }
         if batch.last() <= applied_until(batch, cx) {
             cx.out.tally.batches_duplicate += 1;
@@ -112,11 +113,11 @@ impl Parked {
         let applied = try_apply(from, batch, &ops, cx);
         let is_new = match applied {
             Ok(()) | Err(NotYet::Quarantined(true)) => true,
-            Err(NotYet::Missing) => self.park(from, batch, &ops, sync, cx),
+            Err(NotYet::Missing) => self.park(from, batch, &ops, sync, &mut cx.links()),
             Err(NotYet::Duplicate | NotYet::Refused | NotYet::Quarantined(false)) => false,
         };
         if is_new {
-            relay(from, batch, &ops, cx);
+            relay(from, batch, &ops, &mut cx.links());
         }
         if applied.is_ok() {
             self.unpark(cx);
@@ -131,7 +132,7 @@ impl Parked {
         batch: &Batch<'_>,
         ops: &[OpRef<'_>],
         sync: &mut Synchronizer,
-        cx: &mut Context<'_>,
+        cx: &mut LinkContext<'_>,
     ) -> bool {
         let parked =
             ParkedBatch { count: batch.count, signature: batch.signature, ops: batch.encode_ops(ops, OwnSlots), from };
@@ -155,7 +156,7 @@ impl Parked {
         replica: ReplicaId,
         row: &[u8],
         sync: &mut Synchronizer,
-        cx: &mut Context<'_>,
+        cx: &mut DataContext<'_>,
     ) {
         let Ok(PortableBatch { first, count, signature, ops }) = PortableBatch::decode(row) else { return };
         let Some(slot) = cx.state.intern(replica).filter(|slot| *slot != cx.own.slot) else { return };
@@ -164,13 +165,13 @@ impl Parked {
         // Drop the batch if one of its ops supersedes an op of an unknown replica, because nobody has that op.
         let Ok(ops) = OpReader::new(&batch, names).collect::<Result<Vec<_>, _>>() else { return };
         if batch.last() > cx.state.clock().get(slot) {
-            self.park(cx.own.id.node, &batch, &ops, sync, cx);
+            self.park(cx.own.id.node, &batch, &ops, sync, &mut cx.links());
         }
     }
 
     /// Applies the quarantined batches of released replicas, and pulls the batches that did not fit into the
     /// quarantine.
-    pub(in crate::engine) fn take_in_released(&mut self, sync: &mut Synchronizer, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn take_in_released(&mut self, sync: &mut Synchronizer, cx: &mut DataContext<'_>) {
         for slot in cx.fences.take_released() {
             let replica = *cx.state.replica_table().id(slot);
             // The rows stay on the disk until the clock covers them.
@@ -178,7 +179,7 @@ impl Parked {
             self.unpark(cx);
             cx.fences.forget_covered(cx.state.clock(), cx.out);
             if replica.node != cx.own.id.node {
-                sync.want_pull(replica.node, cx);
+                sync.want_pull(replica.node, &mut cx.links());
             }
         }
     }
@@ -194,7 +195,7 @@ impl Parked {
     }
 
     /// Applies the parked batches that no longer wait for anything. Drops those that a catch-up has brought meanwhile.
-    pub(in crate::engine) fn unpark(&mut self, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn unpark(&mut self, cx: &mut DataContext<'_>) {
         let mut progress = !self.is_empty();
         while progress {
             progress = false;
@@ -229,7 +230,7 @@ impl Parked {
 }
 
 /// Rule R1: applies the batch as a whole, or not at all.
-fn try_apply(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) -> Result<(), NotYet> {
+fn try_apply(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) -> Result<(), NotYet> {
     let applied = applied_until(batch, cx);
     if batch.last() <= applied {
         cx.out.tally.batches_duplicate += 1;
@@ -248,17 +249,17 @@ fn try_apply(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Contex
 }
 
 /// Forwards a batch along the tree, with the signature of its origin. In a full mesh, nobody forwards.
-fn relay(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) {
+fn relay(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut LinkContext<'_>) {
     let origin = cx.state.replica_table().id(batch.replica).node;
     let to = cx.membership.tree().map(|tree| tree.passes_on(Some(&from), &origin)).unwrap_or_default();
     if !to.is_empty() {
         let batch = Batch { ops: &batch.encode_ops(ops, OwnSlots), ..*batch };
-        cx.out.tally.batches_relayed += send_live(batch, false, &to, cx.state, cx.peers, cx.config, cx.out);
+        cx.out.tally.batches_relayed += send_live(batch, false, &to, &cx.state, cx.peers, cx.config, cx.out);
     }
 }
 
 /// The seq up to which this node has applied the ops of the batch's replica.
-fn applied_until(batch: &Batch<'_>, cx: &Context<'_>) -> u64 {
+fn applied_until(batch: &Batch<'_>, cx: &DataContext<'_>) -> u64 {
     match cx.state.clock().get(batch.replica) {
         seq if cx.config.planted(Mutant::SkipGap) && batch.first > seq => batch.first - 1,
         seq if cx.config.planted(Mutant::AppliedTwice) && batch.last() <= seq => batch.first - 1,
@@ -267,7 +268,7 @@ fn applied_until(batch: &Batch<'_>, cx: &Context<'_>) -> u64 {
 }
 
 /// Refuses the batches of a frozen replica, and those that claim to be this replica's. Enforces the fences.
-fn check_author(batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) -> Result<(), NotYet> {
+fn check_author(batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) -> Result<(), NotYet> {
     let is_trusted = !cx.fences.is_frozen(batch.replica) && batch.replica != cx.own.slot;
     match cx.fences.bars(batch.replica, batch.last()).filter(|_| !cx.config.planted(Mutant::FenceIgnored)) {
         None if is_trusted => Ok(()),
@@ -283,21 +284,21 @@ fn check_author(batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) -> R
 
 /// True if this node has every op that the op with this dot supersedes. Earlier ops of the same replica count as
 /// present, because they may be in the same batch.
-fn may_supersede(own: Dot, op: &OpRef<'_>, cx: &Context<'_>) -> bool {
+fn may_supersede(own: Dot, op: &OpRef<'_>, cx: &DataContext<'_>) -> bool {
     let slack = u64::from(cx.config.planted(Mutant::CoversOneMore));
     let is_earlier = |dot: &Dot| dot.slot() == own.slot() && dot.seq() < own.seq();
     let is_covered = |dot: &Dot| dot.seq() <= cx.state.clock().get(dot.slot()) + slack;
     op.supersedes.iter().all(|dot| is_earlier(dot) || is_covered(dot)) || cx.config.planted(Mutant::NoCausalWait)
 }
 
-fn apply(dot: Dot, op: &OpRef<'_>, cx: &mut Context<'_>) {
+fn apply(dot: Dot, op: &OpRef<'_>, cx: &mut DataContext<'_>) {
     if !cx.config.planted(Mutant::UnknownFieldLost) || cx.schemas.declares(op.document, op.key) {
         cx.state.apply(dot, op);
     }
 }
 
 /// Notes the arrival, asks for a commit, and checks the stamps.
-fn on_applied(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) {
+fn on_applied(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) {
     cx.arrivals.note(batch.replica, batch.last(), true, cx.now);
     match cx.peers.established(&from) {
         Some(link) if !link.waits_for_report(cx.config.limits.report_bytes) => {
@@ -308,6 +309,7 @@ fn on_applied(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Conte
     cx.out.tally.batches_applied += 1;
     cx.out.tally.ops_applied += ops.len() as u64;
     if let Some(latest) = ops.iter().map(|op| op.at).filter(|at| !at.is_raised()).max() {
+        let cx = &mut cx.links();
         observe_stamp(batch.replica, latest, cx);
         check_twin(batch.replica, latest.ms(), cx);
     }
@@ -315,7 +317,7 @@ fn on_applied(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Conte
 
 /// Appends the batch to its replica's chain. If the author sent the batch, the connection authenticates it, so the
 /// signature is checked later. If another node forwarded the batch, the signature is checked now.
-fn check_signature(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) -> Result<(), NotYet> {
+fn check_signature(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) -> Result<(), NotYet> {
     let signed = batch.encode_ops(ops, FullIds { replica_table: cx.state.replica_table() });
     let replica = *cx.state.replica_table().id(batch.replica);
     let (head_seq, previous) = cx.state.head(batch.replica);
@@ -340,13 +342,13 @@ fn check_signature(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut 
     // The log must have each op before the ops that replace it. A hostile peer can guess a dot that is not sent yet.
     let is_unsent = |dot: &Dot| dot.slot() == cx.own.slot && dot.seq() > cx.state.head(cx.own.slot).0;
     if ops.iter().flat_map(|op| &op.supersedes).any(is_unsent) {
-        cx.flush_group();
+        cx.links().flush_group();
     }
     cx.state.extend_chain(batch, &signed, hash);
     Ok(())
 }
 
-fn observe_stamp(replica: Slot, latest: HybridTime, cx: &mut Context<'_>) {
+fn observe_stamp(replica: Slot, latest: HybridTime, cx: &mut LinkContext<'_>) {
     if cx.config.planted(Mutant::FutureFolded) {
         let _ = cx.hybrid.observe(latest, latest.ms());
     }

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use super::live::Parked;
 use crate::clock::ReplicaId;
-use crate::engine::context::Context;
+use crate::engine::context::DataContext;
 use crate::engine::members::fence::FenceState;
 use crate::engine::rows::journal::PortableBatch;
 use crate::engine::state::State;
@@ -56,7 +56,7 @@ impl Salvaged {
     }
 
     /// Waits until the node has the data of its cluster, because that data contains the fences.
-    pub(in crate::engine) fn offer(&mut self, parked: &mut Parked, sync: &mut Synchronizer, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn offer(&mut self, parked: &mut Parked, sync: &mut Synchronizer, cx: &mut DataContext<'_>) {
         if !cx.membership.has_current_data() {
             return;
         }
@@ -76,7 +76,7 @@ fn offer_batch(
     row: &[u8],
     parked: &mut Parked,
     sync: &mut Synchronizer,
-    cx: &mut Context<'_>,
+    cx: &mut DataContext<'_>,
 ) -> bool {
     let (Ok(batch), Some(slot)) = (PortableBatch::decode(row), cx.state.intern(replica)) else { return true };
     if cx.fences.bars(slot, batch.last()) == Some(FenceState::Discarded) || cx.fences.is_frozen(slot) {

@@ -127,7 +127,7 @@ impl Replica {
     /// Writes the decided fields that are missing in the document.
     pub(super) fn publish(&mut self, name: &str, fields: &Fields, now: Now) {
         let Ok(address) = Address::parse(name) else { return };
-        let cx = &mut lend!(ops, self, now);
+        let cx = &mut lend!(data, self, now);
         // Enforce a fence even before it is in the document. The document may never get it, because all nodes that
         // could write it may be fenced.
         if address.collection() == fence::COLLECTION

@@ -104,7 +104,7 @@ impl Replica {
             }
             Some((fence::COLLECTION, _)) => {
                 if let Some((replica, fence)) = self.view(name).and_then(|view| fence::of_view(name, &view)) {
-                    self.parked.on_fence(replica, fence, &mut lend!(ops, self, now));
+                    self.parked.on_fence(replica, fence, &mut lend!(data, self, now));
                 }
                 ToCheck::Nothing
             }

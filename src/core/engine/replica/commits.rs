@@ -35,7 +35,7 @@ impl Replica {
             return Clock::new();
         }
         let floor = self.disk.durable().clone();
-        self.collector.raise_to(&floor, &mut lend!(ops, self, now));
+        self.collector.raise_to(&floor, &mut lend!(data, self, now));
         self.settle(now);
         floor
     }
@@ -53,7 +53,7 @@ impl Replica {
             return;
         }
         // A stored clock must cover only whole batches.
-        lend!(ops, self, now).seal_group(None);
+        lend!(links, self, now).seal_group(None);
         if !self.disk.can_commit(&lend!(disk, self, now)) {
             return;
         }

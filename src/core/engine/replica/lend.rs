@@ -41,8 +41,8 @@ macro_rules! lend {
             freed: $r.consensus.freed_clock(),
         }
     };
-    (ops, $r:ident, $now:expr) => {
-        $crate::engine::context::Context {
+    (data, $r:ident, $now:expr) => {
+        $crate::engine::context::DataContext {
             now: $now,
             config: &$r.config,
             own: &$r.own,
@@ -53,6 +53,20 @@ macro_rules! lend {
             arrivals: &mut $r.arrivals,
             fences: &mut $r.fences,
             group: &mut $r.group,
+            peers: $crate::engine::context::ReadOnly::new(&mut $r.peers),
+            out: &mut $r.out,
+        }
+    };
+    (links, $r:ident, $now:expr) => {
+        $crate::engine::context::LinkContext {
+            now: $now,
+            config: &$r.config,
+            own: &$r.own,
+            membership: &$r.membership,
+            state: $crate::engine::context::ReadOnly::new(&mut $r.state),
+            hybrid: &mut $r.hybrid,
+            fences: &mut $r.fences,
+            group: $crate::engine::context::ReadOnly::new(&mut $r.group),
             peers: &mut $r.peers,
             out: &mut $r.out,
         }

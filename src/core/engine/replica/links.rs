@@ -120,7 +120,7 @@ impl Replica {
 
     /// Runs on every tick, as a separate step. Applies the quarantined batches of released replicas.
     pub fn take_in_released(&mut self, now: Now) {
-        self.parked.take_in_released(&mut self.sync, &mut lend!(ops, self, now));
+        self.parked.take_in_released(&mut self.sync, &mut lend!(data, self, now));
     }
 
     /// Lets a test call the synchronizer of a running replica.
@@ -128,9 +128,9 @@ impl Replica {
     pub(in crate::engine) fn with_sync<T>(
         &mut self,
         now: Now,
-        call: impl FnOnce(&mut Synchronizer, &mut crate::engine::context::Context<'_>) -> T,
+        call: impl FnOnce(&mut Synchronizer, &mut crate::engine::context::LinkContext<'_>) -> T,
     ) -> T {
-        call(&mut self.sync, &mut lend!(ops, self, now))
+        call(&mut self.sync, &mut lend!(links, self, now))
     }
 
     pub(super) fn on_link_up(&mut self, peer: NodeId, link: LinkId, protocol: u16, now: Now) {
@@ -142,13 +142,13 @@ impl Replica {
         if self.peers.iter().len() >= peers_max && is_stranger {
             return self.out.push(Output::Disconnect { peer, link, reason: "too many peers".into() });
         }
-        self.sync.on_unlinked(peer, &mut lend!(ops, self, now));
+        self.sync.on_unlinked(peer, &mut lend!(links, self, now));
         self.membership.on_link_up(peer, link, protocol, &mut lend!(members, self, now));
     }
 
     pub(super) fn on_link_down(&mut self, peer: NodeId, link: LinkId, now: Now) {
         if self.peers.close(&peer, link, now) {
-            self.sync.on_unlinked(peer, &mut lend!(ops, self, now));
+            self.sync.on_unlinked(peer, &mut lend!(links, self, now));
             self.update_liveness(now);
             self.drive(now, Consensus::handle_peer_down);
         }
@@ -191,7 +191,7 @@ impl Replica {
                 self.membership.on_early_message(peer, &message, &mut lend!(members, self, now))?;
             }
             Message::Batch { batch, prompt } => {
-                self.parked.on_batch(peer, &batch, prompt, slots, &mut self.sync, &mut lend!(ops, self, now))?;
+                self.parked.on_batch(peer, &batch, prompt, slots, &mut self.sync, &mut lend!(data, self, now))?;
                 if self.config.planted(Mutant::DetectedBeyondClock) {
                     self.conflicts.detect_beyond(&self.parked.documents(), &lend!(conflicts, self, now));
                 }
@@ -204,7 +204,7 @@ impl Replica {
                 let is_first = self.peers.get_mut(&peer).is_some_and(|it| it.on_heartbeat(voters, has_data, now));
                 self.on_report(peer, &report, now);
                 self.cuts.on_heard(peer, is_first, &lend!(cuts, self, now));
-                if self.sync.on_digests(peer, digests, has_data, is_first, &mut lend!(ops, self, now)) {
+                if self.sync.on_digests(peer, digests, has_data, is_first, &mut lend!(links, self, now)) {
                     self.membership.on_synced(false);
                 }
                 // Liveness is normally updated when this node sends its heartbeats. But a silent peer is back now.
@@ -238,7 +238,7 @@ impl Replica {
                     report,
                     self.consensus.electorate(),
                     durable,
-                    &mut lend!(ops, self, now),
+                    &mut lend!(links, self, now),
                 );
             }
             Message::Reach(members) => self.membership.on_reach(peer, members, &mut lend!(members, self, now)),
@@ -273,7 +273,8 @@ impl Replica {
             | Message::SyncFound { .. }
             | Message::Check { .. }
             | Message::ShardDigests { .. } => {
-                let finished = self.sync.handle_message(peer, message, slots, &mut lend!(ops, self, now))?;
+                self.sync.handle_message(peer, message, slots, &mut lend!(links, self, now))?;
+                let finished = self.sync.finish_if_complete(&mut lend!(data, self, now));
                 finished.into_iter().for_each(|finished| self.on_session_finished(finished, now));
             }
         }
@@ -308,7 +309,7 @@ impl Replica {
     }
 
     fn on_report(&mut self, peer: NodeId, report: &[(Slot, u64)], now: Now) {
-        report.iter().for_each(|(slot, seq)| check_own_replica(peer, *slot, *seq, &mut lend!(ops, self, now)));
+        report.iter().for_each(|(slot, seq)| check_own_replica(peer, *slot, *seq, &mut lend!(links, self, now)));
         let Some(record) = self.peers.get_mut(&peer) else { return };
         self.consensus.note_evidence(peer, record, report, self.state.replica_table());
         let limited = report.iter().map(|&(slot, seq)| (slot, self.fences.limit_report(&peer, slot, seq, &self.state)));
@@ -320,15 +321,15 @@ impl Replica {
         if let Finished::CatchUp { has_data, event } = finished {
             self.membership.on_synced(has_data);
             self.salvaged.retry();
-            self.parked.unpark(&mut lend!(ops, self, now));
+            self.parked.unpark(&mut lend!(data, self, now));
             self.out.emit(*event);
         }
-        self.sync.start_next(&mut lend!(ops, self, now));
+        self.sync.start_next(&mut lend!(links, self, now));
     }
 
     pub(super) fn on_heartbeat_due(&mut self, now: Now) {
         // The own ops go along the old tree.
-        lend!(ops, self, now).flush_group();
+        lend!(links, self, now).flush_group();
         self.membership.update_links(&mut lend!(members, self, now));
         self.update_liveness(now);
         self.membership.count_absences(&lend!(members, self, now));
@@ -336,11 +337,11 @@ impl Replica {
         let due = self.membership.due_heartbeats(voters, &mut lend!(members, self, now));
         self.send_heartbeats(&due, Beat::Probe, now);
         self.membership.report_losses(&mut lend!(members, self, now));
-        self.clock_reports.answer_requests(self.consensus.electorate(), &mut lend!(ops, self, now));
+        self.clock_reports.answer_requests(self.consensus.electorate(), &mut lend!(links, self, now));
         self.forget_strangers(STRANGER_MS, now);
         self.membership.send_overview(&mut lend!(members, self, now));
         self.membership.finish_waking(&mut lend!(members, self, now));
-        self.sync.ask_for_missing(&mut lend!(ops, self, now));
+        self.sync.ask_for_missing(&mut lend!(links, self, now));
         self.salvaged.retry();
         if self.cluster().is_some() {
             let is_up_to_date = self.membership().is_up_to_date(now);
@@ -355,12 +356,12 @@ impl Replica {
     fn send_heartbeats(&mut self, peers: &[NodeId], quiet: Beat, now: Now) {
         for peer in peers {
             // The digests in a heartbeat cover all earlier ops. Later ops are sent as live batches.
-            lend!(ops, self, now).flush_group();
+            lend!(links, self, now).flush_group();
             let voters = self.consensus.version_to_report(self.disk.durable());
             let cx = &mut lend!(members, self, now);
             let beat = self.membership.beat_for(peer, quiet, cx);
             self.membership.send_heartbeat(*peer, beat, voters, cx);
-            self.clock_reports.send_if_due(*peer, beat, self.consensus.electorate(), &mut lend!(ops, self, now));
+            self.clock_reports.send_if_due(*peer, beat, self.consensus.electorate(), &mut lend!(links, self, now));
         }
     }
 

@@ -188,7 +188,7 @@ impl Replica {
             Input::LinkUp { peer, link, protocol } => self.on_link_up(peer, link, protocol, now),
             Input::LinkDown { peer, link } => self.on_link_down(peer, link, now),
             Input::Message { peer, link, bytes } => self.on_message(peer, link, &bytes, now),
-            Input::Backlog { peer, link } => self.sync.on_backlog(peer, link, &mut lend!(ops, self, now)),
+            Input::Backlog { peer, link } => self.sync.on_backlog(peer, link, &mut lend!(links, self, now)),
             Input::Persisted { ticket } => {
                 let waiting = self.disk.on_persisted(ticket, &mut lend!(disk, self, now));
                 waiting.into_iter().for_each(|waiting| self.on_committed(waiting, now));
@@ -288,7 +288,7 @@ impl Replica {
     fn settle(&mut self, now: Now) {
         // This runs after each write, and a context costs more than the check whether it is needed.
         if self.salvaged.is_due() {
-            self.salvaged.offer(&mut self.parked, &mut self.sync, &mut lend!(ops, self, now));
+            self.salvaged.offer(&mut self.parked, &mut self.sync, &mut lend!(data, self, now));
         }
         // The next write needs the schemas and the conflicts that follow from this one.
         self.emit_changes(now);
@@ -300,7 +300,7 @@ impl Replica {
         // The conflicts, the indexes and the change log have read at least as far.
         self.state.forget_changes(self.emitted);
         if self.group.is_due(&self.config.limits, now) {
-            lend!(ops, self, now).seal_group(None);
+            lend!(links, self, now).seal_group(None);
         }
         if self.out.has_unrecorded() {
             self.audit.record_incidents(&mut lend!(audit, self, now));
@@ -317,7 +317,7 @@ impl Replica {
         // Make these writes early, so that they do not depend on the results of the steps below.
         self.own_writes(now).iter().for_each(|own| self.write_own(own, now));
         self.conflicts.note_escalations(now);
-        self.sync.on_tick(&mut lend!(ops, self, now));
+        self.sync.on_tick(&mut lend!(links, self, now));
         if now.mono_us >= self.heartbeat_due_us {
             self.heartbeat_due_us = now.mono_us + HEARTBEAT_MS * 1_000;
             self.on_heartbeat_due(now);
@@ -325,9 +325,9 @@ impl Replica {
         if now.mono_us >= self.collect_due_us || self.config.hooks.rare() {
             self.collect_due_us = now.mono_us + self.config.limits.collect_ms * 1_000;
             self.membership.update_clocks(&lend!(members, self, now));
-            self.collector.start(self.disk.durable(), &mut lend!(ops, self, now));
+            self.collector.start(self.disk.durable(), &mut lend!(data, self, now));
         } else if self.collector.has_work(&self.state) {
-            self.collector.step(&mut lend!(ops, self, now));
+            self.collector.step(&mut lend!(data, self, now));
         }
         self.detect(now, Conflicts::detect_in_waiting);
         self.indexes.index_backlog(&mut lend!(indexes, self));

@@ -39,7 +39,7 @@ impl Replica {
         let _ = self.hybrid.observe(at, now.wall_ms);
         self.out.commit.hurry();
         let neighbours = Vec::from_iter(self.peers.neighbours());
-        self.clock_reports.ask(&neighbours, self.consensus.electorate(), &mut lend!(ops, self, now));
+        self.clock_reports.ask(&neighbours, self.consensus.electorate(), &mut lend!(links, self, now));
         self.settle(now);
     }
 
@@ -102,6 +102,6 @@ impl Replica {
         now: Now,
     ) -> Result<Deferred<checkpoint::Snapshot>, CheckpointError> {
         let token_max = self.consensus.token_max();
-        checkpoint::Snapshot::take(since, registers, token_max, &mut self.change_log, &mut lend!(ops, self, now))
+        checkpoint::Snapshot::take(since, registers, token_max, &mut self.change_log, &mut lend!(data, self, now))
     }
 }

@@ -140,6 +140,6 @@ impl Restoring {
         let plan = |document| plan_decided(document, state.replica_table(), field, &decided);
         let Some(op) = state.document(address.as_str()).and_then(plan) else { return Ok(()) };
         let replica = &mut self.replica;
-        replica.writes.commit(&[(address, op)], Awaited::Here, &mut lend!(ops, replica, self.now)).map(drop)
+        replica.writes.commit(&[(address, op)], Awaited::Here, &mut lend!(data, replica, self.now)).map(drop)
     }
 }

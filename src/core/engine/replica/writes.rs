@@ -26,7 +26,7 @@ impl Replica {
         awaited: Awaited,
         now: Now,
     ) -> Result<Written, WriteError> {
-        let planned = self.writes.plan(writes, drafts, &lend!(ops, self, now))?;
+        let planned = self.writes.plan(writes, drafts, &lend!(data, self, now))?;
         self.commit_all(writes, planned, awaited, now)
     }
 
@@ -63,7 +63,7 @@ impl Replica {
             return Ok(Written { seq: None });
         }
         let seq =
-            self.writes.commit_all(writes, planned, &mut self.inheritance, awaited, &mut lend!(ops, self, now))?;
+            self.writes.commit_all(writes, planned, &mut self.inheritance, awaited, &mut lend!(data, self, now))?;
         self.settle(now);
         Ok(Written { seq: Some(seq) })
     }
@@ -95,7 +95,7 @@ impl Replica {
 
     /// Call this at a clean stop, before the last commit. From now on, writes to counters fail.
     pub fn stop_counting(&mut self, now: Now) {
-        if self.inheritance.stop_counting(&mut lend!(ops, self, now)) {
+        if self.inheritance.stop_counting(&mut lend!(data, self, now)) {
             self.settle(now);
         }
     }
@@ -142,7 +142,7 @@ impl Replica {
 
     fn commit_any(&mut self, planned: &[(&Address, PlannedOp)], now: Now) -> Result<(), WriteError> {
         if !planned.is_empty() {
-            self.writes.commit(planned, Awaited::Here, &mut lend!(ops, self, now))?;
+            self.writes.commit(planned, Awaited::Here, &mut lend!(data, self, now))?;
             self.settle(now);
         }
         Ok(())

@@ -2,7 +2,7 @@
 //! The clocks and ops of peers also reveal that this node was rolled back or copied.
 
 use crate::clock::{Clock, NodeId, ReplicaId, Slot};
-use crate::engine::context::Context;
+use crate::engine::context::LinkContext;
 use crate::engine::message::{AskedClock, ClockEntry};
 use crate::engine::{Incident, Mutant};
 
@@ -10,7 +10,7 @@ use crate::engine::{Incident, Mutant};
 const SUSPECTED_HEADS_MAX: usize = 4_096;
 
 /// Normally only the replicas that wrote last get a head. An older fork also makes the states diverge.
-pub(super) fn asked_clock(has_diverged: bool, cx: &Context<'_>) -> AskedClock {
+pub(super) fn asked_clock(has_diverged: bool, cx: &LinkContext<'_>) -> AskedClock {
     let newest = cx.state.newest_rows().take(if has_diverged {
         SUSPECTED_HEADS_MAX
     } else {
@@ -22,7 +22,7 @@ pub(super) fn asked_clock(has_diverged: bool, cx: &Context<'_>) -> AskedClock {
 
 /// The rows of this node's clock that differ from `theirs`. Without the lower ones, this node would seem to have
 /// removed the writes that it lacks.
-pub(super) fn clock_beyond(theirs: &Clock, cx: &Context<'_>) -> Vec<ClockEntry> {
+pub(super) fn clock_beyond(theirs: &Clock, cx: &LinkContext<'_>) -> Vec<ClockEntry> {
     let lowers = !cx.config.planted(Mutant::DifferenceOnlyRaises);
     let rows = cx.state.clock().differences(theirs).filter(|(_, ours, theirs)| lowers || ours > theirs);
     Vec::from_iter(rows.map(|(slot, seq, _)| {
@@ -33,7 +33,7 @@ pub(super) fn clock_beyond(theirs: &Clock, cx: &Context<'_>) -> Vec<ClockEntry> 
 
 /// Looks for a rollback and for a fork. In a fork, this node and the peer have the same seq for a replica, but
 /// different hashes.
-pub(super) fn check_asked_clock(peer: NodeId, asked: &AskedClock, cx: &mut Context<'_>) {
+pub(super) fn check_asked_clock(peer: NodeId, asked: &AskedClock, cx: &mut LinkContext<'_>) {
     for (slot, seq) in Vec::from_iter(asked.clock.above(cx.state.clock())) {
         check_own_replica(peer, slot, seq, cx);
     }
@@ -47,13 +47,13 @@ pub(super) fn check_asked_clock(peer: NodeId, asked: &AskedClock, cx: &mut Conte
 }
 
 /// `None` if the chain does not reach the replica's seq in the clock.
-fn short_head(slot: Slot, cx: &Context<'_>) -> Option<[u8; 8]> {
+fn short_head(slot: Slot, cx: &LinkContext<'_>) -> Option<[u8; 8]> {
     let (seq, head) = cx.state.head(slot);
     head.first_chunk().copied().filter(|_| seq > 0 && seq == cx.state.clock().get(slot))
 }
 
 /// Checks if the peer has ops of this node that are missing here. If so, this disk was rolled back or copied.
-pub(in crate::engine) fn check_own_replica(peer: NodeId, slot: Slot, theirs: u64, cx: &mut Context<'_>) {
+pub(in crate::engine) fn check_own_replica(peer: NodeId, slot: Slot, theirs: u64, cx: &mut LinkContext<'_>) {
     let replica: ReplicaId = *cx.state.replica_table().id(slot);
     let ours = cx.state.clock().get(slot);
     if replica.node == cx.own.id.node && theirs > ours && !cx.config.rebuilt {
@@ -68,7 +68,7 @@ pub(in crate::engine) fn check_own_replica(peer: NodeId, slot: Slot, theirs: u64
 /// Raises an incident if two processes write as this node. An op reveals a second process if it comes from another
 /// replica of this node and was written after this process started. An earlier run of this node cannot have written
 /// such an op.
-pub(in crate::engine) fn check_twin(replica: Slot, latest_ms: u64, cx: &mut Context<'_>) {
+pub(in crate::engine) fn check_twin(replica: Slot, latest_ms: u64, cx: &mut LinkContext<'_>) {
     let id = *cx.state.replica_table().id(replica);
     let since_start = latest_ms > cx.own.started_ms + cx.config.max_clock_skew_ms;
     if id.node == cx.own.id.node && replica != cx.own.slot && since_start {

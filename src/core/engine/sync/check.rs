@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use super::asked::{asked_clock, check_asked_clock};
 use super::puller::Puller;
 use crate::clock::{Clock, NodeId};
-use crate::engine::context::Context;
+use crate::engine::context::LinkContext;
 use crate::engine::fingerprint::{SHARDS, Shards};
 use crate::engine::message::{AskedClock, Digests, Message};
 use crate::engine::state::compare::Repair;
@@ -93,7 +93,7 @@ impl Checker {
 
 impl Checker {
     /// Begins or ends a round if it is time.
-    pub(super) fn check_if_due(&mut self, puller: &mut Puller, cx: &mut Context<'_>) {
+    pub(super) fn check_if_due(&mut self, puller: &mut Puller, cx: &mut LinkContext<'_>) {
         match &self.round {
             Some(round) if cx.now.mono_ms() >= round.since_ms + PATIENCE_MS => self.evaluate_round(puller, cx),
             // A node without the data has nothing to check, and needs its link for the catch-up.
@@ -115,7 +115,7 @@ impl Checker {
     }
 
     /// Handles a peer that has the same clock but a different state.
-    pub(super) fn on_diverged(&mut self, peer: NodeId, puller: &Puller, cx: &mut Context<'_>) {
+    pub(super) fn on_diverged(&mut self, peer: NodeId, puller: &Puller, cx: &mut LinkContext<'_>) {
         cx.out.raise(Incident::Diverged { peer: peer.into() }, cx.now);
         self.ask_everyone(puller, cx);
     }
@@ -125,7 +125,7 @@ impl Checker {
         self.due_ms = now.mono_ms();
     }
 
-    fn ask_everyone(&mut self, puller: &Puller, cx: &mut Context<'_>) {
+    fn ask_everyone(&mut self, puller: &Puller, cx: &mut LinkContext<'_>) {
         let asks_already = self.round.as_ref().is_some_and(|round| round.everyone);
         if !asks_already && !puller.is_repairing() && cx.now.mono_ms() >= self.not_before_ms {
             let peers = cx.peers.neighbours().take(ASKED_MAX).collect();
@@ -133,7 +133,7 @@ impl Checker {
         }
     }
 
-    fn begin_round(&mut self, peers: Vec<NodeId>, everyone: bool, cx: &mut Context<'_>) {
+    fn begin_round(&mut self, peers: Vec<NodeId>, everyone: bool, cx: &mut LinkContext<'_>) {
         cx.flush_group();
         let mut round = Round { since_ms: cx.now.mono_ms(), everyone, ..Round::default() };
         for peer in peers {
@@ -153,7 +153,7 @@ impl Checker {
         session: u64,
         theirs: ShardDigests,
         puller: &mut Puller,
-        cx: &mut Context<'_>,
+        cx: &mut LinkContext<'_>,
     ) {
         let expected = self.round.as_ref().is_some_and(|round| round.asked.get(&peer) == Some(&session));
         if !expected {
@@ -181,7 +181,7 @@ impl Checker {
         }
     }
 
-    fn evaluate_round(&mut self, puller: &mut Puller, cx: &mut Context<'_>) {
+    fn evaluate_round(&mut self, puller: &mut Puller, cx: &mut LinkContext<'_>) {
         let Some(round) = self.round.take() else { return };
         let differing: Vec<NodeId> = round
             .answers
@@ -208,7 +208,7 @@ impl Checker {
 
     /// The peer to take entries from, and the shards to repair. `None` if this node agrees with the majority
     /// everywhere.
-    fn verdict(&self, round: &Round, cx: &Context<'_>) -> Option<(NodeId, Shards, Repair)> {
+    fn verdict(&self, round: &Round, cx: &LinkContext<'_>) -> Option<(NodeId, Shards, Repair)> {
         let now = cx.state.shard_digests();
         let (mut wrong, mut unknown): (BTreeMap<NodeId, Vec<usize>>, BTreeMap<NodeId, Vec<usize>>) = Default::default();
         let mut shards: Vec<usize> = round.answers.values().flat_map(Answer::differs).collect();
@@ -240,7 +240,7 @@ impl Checker {
     }
 }
 
-pub(super) fn on_check(peer: NodeId, session: u64, clock: &AskedClock, cx: &mut Context<'_>) {
+pub(super) fn on_check(peer: NodeId, session: u64, clock: &AskedClock, cx: &mut LinkContext<'_>) {
     cx.flush_group();
     check_asked_clock(peer, clock, cx);
     let mut meet = clock.clock.clone();
@@ -252,7 +252,7 @@ pub(super) fn on_check(peer: NodeId, session: u64, clock: &AskedClock, cx: &mut 
     cx.send(peer, &Message::ShardDigests { session, clock, floor, touched, shard_digests });
 }
 
-fn touched_above(meet: &Clock, cx: &Context<'_>) -> Shards {
+fn touched_above(meet: &Clock, cx: &LinkContext<'_>) -> Shards {
     if cx.config.planted(Mutant::TouchedCompared) {
         return Shards::none();
     }

@@ -18,7 +18,7 @@ use crate::document::batch::PeerSlots;
 use crate::document::codec::{DecodeError, Reader, Writer};
 use crate::document::{CellRef, EntryRef};
 use crate::engine::Now;
-use crate::engine::context::Context;
+use crate::engine::context::LinkContext;
 use crate::engine::message::chunk::{StagedEntry, write_cell};
 use crate::engine::message::{Message, Piece};
 
@@ -119,7 +119,7 @@ impl Puller {
         position: (u32, u64),
         piece: Piece,
         body: &[u8],
-        cx: &mut Context<'_>,
+        cx: &mut LinkContext<'_>,
     ) -> Result<(), DecodeError> {
         let (index, left_bytes) = position;
         if !self.pull_mut(peer, session).is_some_and(|pull| pull.accept_chunk(index, body.len())) {
@@ -145,14 +145,14 @@ impl Puller {
         Ok(())
     }
 
-    fn stage_large(&mut self, hash: u128, bytes: &[u8], cx: &mut Context<'_>) -> Result<(), DecodeError> {
+    fn stage_large(&mut self, hash: u128, bytes: &[u8], cx: &mut LinkContext<'_>) -> Result<(), DecodeError> {
         if xxh3_128(bytes) != hash {
             return Err(DecodeError::Bounds("the hash of a cell"));
         }
         let (mut r, mut slots) = (Reader::new(bytes), Vec::new());
         for _ in 0..r.count(ReplicaId::LEN)? {
             let id = ReplicaId::from_bytes(&r.array()?);
-            slots.push(cx.state.intern(id).ok_or(DecodeError::Bounds("the number of replicas"))?);
+            slots.push(cx.intern(id).ok_or(DecodeError::Bounds("the number of replicas"))?);
         }
         self.stage_cells(r.rest(), &PeerSlots::from_iter(slots))
     }

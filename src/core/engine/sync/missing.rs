@@ -4,7 +4,7 @@
 
 use super::puller::Puller;
 use crate::clock::{Dot, NodeId};
-use crate::engine::context::Context;
+use crate::engine::context::LinkContext;
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::members::peer::Peer;
 use crate::engine::{LinkId, Mutant};
@@ -15,7 +15,7 @@ const BUSY_MS: u64 = 2_000;
 const FORWARDED_MS: u64 = 30_000;
 
 impl Puller {
-    pub(super) fn on_backlog(&mut self, peer: NodeId, link: LinkId, cx: &mut Context<'_>) {
+    pub(super) fn on_backlog(&mut self, peer: NodeId, link: LinkId, cx: &mut LinkContext<'_>) {
         let Some(record) = cx.peers.get_mut(&peer) else { return };
         let Some(link) = record.link.as_mut().filter(|open| open.id == link) else { return };
         link.backlog_until_ms = cx.now.mono_ms() + BUSY_MS;
@@ -31,7 +31,7 @@ impl Puller {
     }
 
     /// Pulls ops that a peer reported a second ago, unless they are on their way.
-    pub(super) fn ask_for_missing(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn ask_for_missing(&mut self, cx: &mut LinkContext<'_>) {
         if cx.config.planted(Mutant::NeverAskedAgain) {
             return;
         }

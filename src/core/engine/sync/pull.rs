@@ -19,7 +19,7 @@ use super::staged::Staged;
 use crate::clock::{Clock, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
-use crate::engine::context::Context;
+use crate::engine::context::{DataContext, LinkContext};
 use crate::engine::fingerprint::Shards;
 use crate::engine::message::chunk::read_cells;
 use crate::engine::message::{ClockEntry, Goal, Message, Mode};
@@ -135,7 +135,7 @@ impl Pull {
 }
 
 impl Puller {
-    pub(super) fn start_pull(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn start_pull(&mut self, cx: &mut LinkContext<'_>) {
         // A session that waits for its link does not hold up others.
         if self.is_running() || cx.now.mono_ms() < self.paused_until_ms {
             return;
@@ -164,7 +164,14 @@ impl Puller {
         }
     }
 
-    fn new_pull(&mut self, peer: NodeId, aim: Aim, replica: Option<ReplicaId>, link: LinkId, cx: &Context<'_>) -> Pull {
+    fn new_pull(
+        &mut self,
+        peer: NodeId,
+        aim: Aim,
+        replica: Option<ReplicaId>,
+        link: LinkId,
+        cx: &LinkContext<'_>,
+    ) -> Pull {
         self.next_session = self.next_session.wrapping_add(1);
         Pull {
             peer,
@@ -201,7 +208,7 @@ impl Puller {
         mode: Mode,
         entries: &[ClockEntry],
         floor: Clock,
-        cx: &mut Context<'_>,
+        cx: &mut LinkContext<'_>,
     ) {
         for entry in entries {
             check_own_replica(peer, entry.slot, entry.seq, cx);
@@ -231,7 +238,7 @@ impl Puller {
         }
         let Some(pull) = &mut self.current else { return };
         match &pull.compared {
-            Some(_) => pull.phase = Phase::Reconciling(Reconciliation::new(cx.state)),
+            Some(_) => pull.phase = Phase::Reconciling(Reconciliation::new(&cx.state)),
             None => pull.expect_cells(cx.now),
         }
         self.reconcile(cx);
@@ -244,7 +251,7 @@ impl Puller {
         (index, left_bytes): (u32, u64),
         body: &[u8],
         table: &PeerSlots,
-        cx: &mut Context<'_>,
+        cx: &mut LinkContext<'_>,
     ) -> Result<(), DecodeError> {
         if !self.pull_mut(peer, session).is_some_and(|pull| pull.accept_chunk(index, body.len())) {
             return Ok(());
@@ -268,20 +275,20 @@ impl Puller {
     }
 
     /// Ends the current session, and keeps none of its cells.
-    pub(super) fn on_bad_chunk(&mut self, error: DecodeError, cx: &mut Context<'_>) -> DecodeError {
+    pub(super) fn on_bad_chunk(&mut self, error: DecodeError, cx: &mut LinkContext<'_>) -> DecodeError {
         self.current = None;
         cx.out.tally.pulls_broken += 1;
         error
     }
 
     /// Acknowledges the latest chunk, or ends the session. `begun_bytes`: the size of a cell that is not whole yet.
-    pub(super) fn on_chunk_staged(&mut self, left_bytes: u64, begun_bytes: usize, cx: &mut Context<'_>) {
+    pub(super) fn on_chunk_staged(&mut self, left_bytes: u64, begun_bytes: usize, cx: &mut LinkContext<'_>) {
         let Some(pull) = &mut self.current else { return };
         pull.chunks += 1;
         (pull.left_bytes, pull.begun_bytes, pull.touched_ms) = (Some(left_bytes), begun_bytes, cx.now.mono_ms());
         let (peer, session, next) = (pull.peer, pull.session, pull.chunks);
         let bytes = pull.staged.bytes() + pull.reused.bytes() + self.unfinished.bytes();
-        let (staged_bytes_max, is_last) = (cx.config.limits.staged_bytes, left_bytes == 0);
+        let staged_bytes_max = cx.config.limits.staged_bytes;
         if bytes > staged_bytes_max {
             return self.on_pull_too_large(peer, left_bytes.saturating_add(bytes as u64), cx);
         }
@@ -294,40 +301,41 @@ impl Puller {
             return self.start_pull(cx);
         }
         cx.send(peer, &Message::SyncAck { session, next });
+        self.has_new_chunk = true;
+    }
+
+    /// Ends the session if its last chunk has just arrived.
+    pub(super) fn finish_if_complete(&mut self, cx: &mut DataContext<'_>) -> Option<Finished> {
+        let pull = self.current.as_mut().filter(|_| std::mem::take(&mut self.has_new_chunk))?;
         if cx.config.planted(Mutant::PagesBeforeClock)
-            && let Some(mut pull) = self.current.take()
+            && let Some(start) = &pull.start
         {
-            if let Some(start) = &pull.start {
-                join_staged(std::mem::take(&mut pull.staged), start, cx);
-            }
-            self.current = Some(pull);
+            join_staged(std::mem::take(&mut pull.staged), start, cx);
         }
-        if is_last && let Some(pull) = self.current.take() {
-            self.finish_pull(pull, cx);
-        }
+        let pull = self.current.take_if(|pull| pull.left_bytes == Some(0))?;
+        self.finish_pull(pull, cx)
     }
 
     /// Joins everything in one atomic step: first the staged cells, then the clock, then the floor.
-    fn finish_pull(&mut self, pull: Pull, cx: &mut Context<'_>) {
+    fn finish_pull(&mut self, pull: Pull, cx: &mut DataContext<'_>) -> Option<Finished> {
         self.on_finished(pull.peer, cx.now.mono_ms() < pull.started_ms + cx.config.limits.session_stall_ms);
         if let Aim::Repair(_, how) = pull.aim {
-            self.finish_repair(pull, how, cx);
-            return;
+            return self.finish_repair(pull, how, cx);
         }
         // The sender may have been fenced since the session began.
-        if is_barred(&pull, cx) {
+        if is_barred(&pull, &cx.links()) {
             cx.out.tally.pulls_broken += 1;
-            self.start_pull(cx);
-            return;
+            self.start_pull(&mut cx.links());
+            return None;
         }
-        let Some(start) = &pull.start else { return };
-        cx.flush_group();
+        let start = pull.start.as_ref()?;
+        cx.links().flush_group();
         let staged = pull.staged.merge(pull.reused);
         let (mut cells, bytes, compared) = (staged.len(), staged.bytes(), pull.compared.is_some());
         if start.complete || compared {
             self.lost_symbols = 0;
         }
-        look_for_twins(&staged, start, cx);
+        look_for_twins(&staged, start, &mut cx.links());
         let sent = staged.cells().take_while(|_| compared).flat_map(|(_, cell)| cell.entries);
         let sent = sent.map(|staged| staged.entry.dot).collect();
         join_staged(staged, start, cx);
@@ -353,17 +361,17 @@ impl Puller {
         cx.out.tally.bytes_pulled += bytes as u64;
         let (complete, took_ms) = (start.complete || compared, cx.now.mono_ms().saturating_sub(pull.started_ms));
         let event = Event::CaughtUp { peer: pull.peer, cells, bytes, complete, took_ms };
-        self.finished = Some(Finished::CatchUp { has_data: pull.has_data, event: event.into() });
+        Some(Finished::CatchUp { has_data: pull.has_data, event: event.into() })
     }
 }
 
 /// True if the sender's state contains batches that are quarantined here. A state cannot be joined in part.
-fn is_barred(pull: &Pull, cx: &Context<'_>) -> bool {
-    pull.start.as_ref().is_some_and(|start| cx.fences.is_held_back(&pull.peer, &start.clock, cx.state))
+fn is_barred(pull: &Pull, cx: &LinkContext<'_>) -> bool {
+    pull.start.as_ref().is_some_and(|start| cx.fences.is_held_back(&pull.peer, &start.clock, &cx.state))
 }
 
 /// Looks for ops that another process wrote with the identity of this node.
-fn look_for_twins(staged: &Staged, start: &Start, cx: &mut Context<'_>) {
+fn look_for_twins(staged: &Staged, start: &Start, cx: &mut LinkContext<'_>) {
     let (node, own, clock) = (cx.own.id.node, cx.own.slot, cx.state.clock());
     if !start.clock.above(clock).any(|(slot, _)| cx.state.replica_table().id(slot).node == node && slot != own) {
         return;
@@ -377,7 +385,7 @@ fn look_for_twins(staged: &Staged, start: &Start, cx: &mut Context<'_>) {
     latest.into_iter().for_each(|(replica, at_ms)| check_twin(replica, at_ms, cx));
 }
 
-fn join_staged(staged: Staged, start: &Start, cx: &mut Context<'_>) {
+fn join_staged(staged: Staged, start: &Start, cx: &mut DataContext<'_>) {
     let mut last = String::new();
     staged.consume(|document, cells| {
         join_unmentioned(&last, Some(document), start, cx);
@@ -390,7 +398,7 @@ fn join_staged(staged: Staged, start: &Start, cx: &mut Context<'_>) {
 
 /// Handles the local documents whose names lie between `after` and `before`. The peer did not send them. In a
 /// complete catch-up, this means that the peer has no cells of them. So each is joined with an empty document.
-fn join_unmentioned(after: &str, before: Option<&str>, start: &Start, cx: &mut Context<'_>) {
+fn join_unmentioned(after: &str, before: Option<&str>, start: &Start, cx: &mut DataContext<'_>) {
     if !start.complete {
         return;
     }

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::large::Unfinished;
 use super::pace::Progress;
-use super::pull::{Aim, Finished, Phase, Pull};
+use super::pull::{Aim, Phase, Pull};
 use super::reuse::{Kept, Reuse};
 use crate::clock::{Incarnation, NodeId};
-use crate::engine::context::Context;
+use crate::engine::context::LinkContext;
 use crate::engine::fingerprint::Shards;
 use crate::engine::members::peer::Peer;
 use crate::engine::message::Message;
@@ -40,7 +40,8 @@ pub struct Puller {
     /// The next repair.
     repair: Option<(NodeId, Shards, Repair)>,
     pub(super) current: Option<Pull>,
-    pub(super) finished: Option<Finished>,
+    /// True from the arrival of a chunk until [`Puller::finish_if_complete`] has looked at it.
+    pub(super) has_new_chunk: bool,
     pub(super) kept: Kept,
     pub(super) unfinished: Unfinished,
     /// The symbols of the comparisons of states that broke off, until a catch-up below the floor has ended.
@@ -62,7 +63,7 @@ impl Puller {
             stalls: BTreeMap::new(),
             repair: None,
             current: None,
-            finished: None,
+            has_new_chunk: false,
             kept: Kept::default(),
             unfinished: Unfinished::default(),
             lost_symbols: 0,
@@ -160,7 +161,7 @@ impl Puller {
     }
 
     /// The next session to start. A repair comes first, because there is at most one, and it is small.
-    pub(super) fn next(&mut self, cx: &Context<'_>) -> Option<(NodeId, Aim)> {
+    pub(super) fn next(&mut self, cx: &LinkContext<'_>) -> Option<(NodeId, Aim)> {
         if let Some((peer, shards, how)) = self.repair.take() {
             return Some((peer, Aim::Repair(shards, how)));
         }
@@ -182,7 +183,7 @@ impl Puller {
 
 impl Puller {
     /// Catches up with `peer` as soon as no other session runs.
-    pub(super) fn want_pull(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+    pub(super) fn want_pull(&mut self, peer: NodeId, cx: &mut LinkContext<'_>) {
         // If the link of an earlier request went down, that request gets no answer. So it does not count here.
         let asked = |pull: &Pull| pull.peer == peer && pull.start.is_none() && pull.link.is_some();
         let asked_already = self.current.as_ref().is_some_and(asked);
@@ -193,13 +194,13 @@ impl Puller {
     }
 
     /// Repairs some shards from the state of `peer`, as soon as no other session runs.
-    pub(super) fn want_repair(&mut self, peer: NodeId, shards: Shards, how: Repair, cx: &mut Context<'_>) {
+    pub(super) fn want_repair(&mut self, peer: NodeId, shards: Shards, how: Repair, cx: &mut LinkContext<'_>) {
         self.repair = Some((peer, shards, how));
         self.start_pull(cx);
     }
 
     /// Ends the current session before its last chunk, and keeps its cells for the next one.
-    pub(super) fn abandon_pull(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn abandon_pull(&mut self, cx: &mut LinkContext<'_>) {
         let Some(mut pull) = self.current.take() else { return };
         if pull.link.is_some() {
             cx.out.tally.pulls_broken += 1;
@@ -217,7 +218,7 @@ impl Puller {
     }
 
     /// Ends the current session, and frees its cells. The link stays, because the peer has done nothing wrong.
-    pub(super) fn on_pull_too_large(&mut self, peer: NodeId, bytes: u64, cx: &mut Context<'_>) {
+    pub(super) fn on_pull_too_large(&mut self, peer: NodeId, bytes: u64, cx: &mut LinkContext<'_>) {
         self.abandon_pull(cx);
         (self.kept, self.unfinished) = (Kept::default(), Unfinished::default());
         self.wanted.insert(peer);
@@ -226,7 +227,7 @@ impl Puller {
 
     /// Called when the peer ends a session. If the catch-up had started, this node asks again at once. If it had not
     /// started, the peer is busy, so this node asks again later.
-    pub(super) fn on_sync_gone(&mut self, peer: NodeId, session: u64, cx: &mut Context<'_>) {
+    pub(super) fn on_sync_gone(&mut self, peer: NodeId, session: u64, cx: &mut LinkContext<'_>) {
         if let Some(started) = self.pull_mut(peer, session).map(|pull| pull.start.is_some()) {
             let is_repair = self.current.as_ref().is_some_and(|pull| pull.aim != Aim::CatchUp);
             self.abandon_pull(cx);
@@ -242,7 +243,7 @@ impl Puller {
     }
 
     /// The link broke. Its session waits until the peer comes back.
-    pub(super) fn suspend_pull(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+    pub(super) fn suspend_pull(&mut self, peer: NodeId, cx: &mut LinkContext<'_>) {
         self.wanted.remove(&peer);
         self.retries_ms.remove(&peer);
         self.stalls.remove(&peer);
@@ -254,7 +255,7 @@ impl Puller {
     }
 
     /// Ends a session that stalled or waited too long for its link. Also starts the retries that are due.
-    pub(super) fn check_pulls(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn check_pulls(&mut self, cx: &mut LinkContext<'_>) {
         if let Some(pull) = &self.current {
             let Limits { session_stall_ms, session_resume_ms, .. } = cx.config.limits;
             let round_trip_ms = cx.peers.established(&pull.peer).map_or(0, |link| link.probing.expected_ms());

@@ -10,7 +10,7 @@ use super::puller::Puller;
 use crate::clock::NodeId;
 use crate::document::codec::{DecodeError, Reader};
 use crate::engine::Incident;
-use crate::engine::context::Context;
+use crate::engine::context::{DataContext, LinkContext};
 use crate::engine::message::{Compared, Message, WANTED_MAX};
 use crate::engine::state::compare::{Repair, Repaired};
 use crate::engine::state::{Listing, State};
@@ -50,7 +50,7 @@ impl Puller {
         start: usize,
         items: usize,
         body: &[u8],
-        cx: &mut Context<'_>,
+        cx: &mut LinkContext<'_>,
     ) -> Result<(), DecodeError> {
         // A comparison starts again after each break of the link, but a transfer of all cells keeps its progress. An
         // entry that both sides have costs about as much as a symbol.
@@ -85,7 +85,7 @@ impl Puller {
     }
 
     /// Does one slice of the comparison. Answers the peer when its symbols are decoded.
-    pub(super) fn reconcile(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn reconcile(&mut self, cx: &mut LinkContext<'_>) {
         let Some(pull) = &mut self.current else { return };
         let (Phase::Reconciling(own), Some((scope, _))) = (&mut pull.phase, &pull.compared) else { return };
         // This work is not the fault of the peer.
@@ -109,7 +109,7 @@ impl Puller {
         }
     }
 
-    fn on_difference(&mut self, peer: NodeId, session: u64, difference: Difference, cx: &mut Context<'_>) {
+    fn on_difference(&mut self, peer: NodeId, session: u64, difference: Difference, cx: &mut LinkContext<'_>) {
         cx.out.tally.compared += 1;
         let Some(pull) = self.pull_mut(peer, session) else { return };
         pull.expect_cells(cx.now);
@@ -126,7 +126,7 @@ impl Puller {
     }
 
     /// Called when the comparison fails because the two states differ too much.
-    fn on_no_difference(&mut self, peer: NodeId, session: u64, cx: &mut Context<'_>) {
+    fn on_no_difference(&mut self, peer: NodeId, session: u64, cx: &mut LinkContext<'_>) {
         let Some(pull) = self.pull_mut(peer, session) else { return };
         pull.expect_cells(cx.now);
         pull.compared = None;
@@ -150,9 +150,9 @@ impl Puller {
     }
 
     /// Repairs the state in one step. Documents that changed since the comparison stay as they are.
-    pub(super) fn finish_repair(&mut self, pull: Pull, how: Repair, cx: &mut Context<'_>) {
-        let (Some(start), Some((scope, ours))) = (&pull.start, &pull.compared) else { return };
-        cx.flush_group();
+    pub(super) fn finish_repair(&mut self, pull: Pull, how: Repair, cx: &mut DataContext<'_>) -> Option<Finished> {
+        let (start, (scope, ours)) = pull.start.as_ref().zip(pull.compared.as_ref())?;
+        cx.links().flush_group();
         let mut repaired = Repaired::default();
         // Repair only if `scope.meet` covers the collection floors of both sides. If it does not, a missing entry may
         // be harmless. An op may have removed the entry, and the removal record may have been deleted since.
@@ -175,6 +175,6 @@ impl Puller {
                 cx.now,
             );
         }
-        self.finished = Some(Finished::Repair);
+        Some(Finished::Repair)
     }
 }

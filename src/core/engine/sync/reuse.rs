@@ -13,7 +13,7 @@ use super::puller::Puller;
 use super::staged::Staged;
 use crate::clock::{Clock, HybridTime};
 use crate::document::EntryRef;
-use crate::engine::context::Context;
+use crate::engine::context::LinkContext;
 use crate::engine::message::chunk::StagedCell;
 use crate::engine::message::{Compared, Message};
 use crate::engine::state::State;
@@ -119,7 +119,7 @@ fn staged_item(state: &State, of: (u64, &Clock), document: &str, cell: &StagedCe
 
 impl Puller {
     /// Takes the next symbols of the sender's cells. `items` is the number of these cells.
-    pub(super) fn compare_kept(&mut self, block: Vec<Symbol>, items: usize, cx: &mut Context<'_>) {
+    pub(super) fn compare_kept(&mut self, block: Vec<Symbol>, items: usize, cx: &mut LinkContext<'_>) {
         let Some(Pull { phase: Phase::Reusing(reuse), .. }) = &mut self.current else { return };
         if !self.kept.is_worth_comparing(items) {
             *reuse = Reuse::sorting(None);
@@ -137,7 +137,7 @@ impl Puller {
     }
 
     /// Does one slice of the work on the kept cells.
-    pub(super) fn reuse_kept(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn reuse_kept(&mut self, cx: &mut LinkContext<'_>) {
         // This work is not the fault of the peer.
         self.current.iter_mut().for_each(|pull| pull.touched_ms = cx.now.mono_ms());
         let budget = &mut Budget::of_step(&cx.config.limits);
@@ -146,7 +146,7 @@ impl Puller {
     }
 
     /// Hashes the kept cells, and subtracts them from the waiting symbols.
-    fn decode_kept(&mut self, budget: &mut Budget, cx: &mut Context<'_>) {
+    fn decode_kept(&mut self, budget: &mut Budget, cx: &mut LinkContext<'_>) {
         let Some(Pull { peer, session, asked, phase: Phase::Reusing(reuse), .. }) = &mut self.current else { return };
         let Reuse::Comparing { decoder, hashed, waiting } = reuse else { return };
         while let Some(cells) = self.kept.cells.block(*hashed) {
@@ -154,7 +154,7 @@ impl Puller {
                 return;
             }
             let before = decoder.own.len();
-            decoder.own.add(cells.map(|(document, cell)| staged_item(cx.state, (*session, asked), document, &cell)));
+            decoder.own.add(cells.map(|(document, cell)| staged_item(&cx.state, (*session, asked), document, &cell)));
             budget.spend((decoder.own.len() - before).max(BLOCK_COST_MIN));
             *hashed += 1;
         }
@@ -166,7 +166,7 @@ impl Puller {
     }
 
     /// Moves the equal cells into the session, and then asks for the others.
-    fn sort_kept(&mut self, budget: &mut Budget, cx: &mut Context<'_>) {
+    fn sort_kept(&mut self, budget: &mut Budget, cx: &mut LinkContext<'_>) {
         let (Some(pull), kept) = (&mut self.current, &mut self.kept.cells) else { return };
         let (Phase::Reusing(Reuse::Sorting { difference, lacked }), Some(start)) = (&mut pull.phase, &pull.start)
         else {
@@ -180,7 +180,7 @@ impl Puller {
             }
             let before = kept.len();
             kept.consume_block(|document, cell| {
-                let item = || staged_item(cx.state, (session, &pull.asked), document, cell);
+                let item = || staged_item(&cx.state, (session, &pull.asked), document, cell);
                 if difference.as_ref().is_some_and(|it| keeps_surplus || it.ours.binary_search(&item()).is_err()) {
                     pull.reused.push(document, cell);
                 } else if cell.entries.iter().any(|staged| is_elsewhere(staged.entry.dot)) {

@@ -9,7 +9,7 @@ use super::pace::ChunkWindow;
 use super::source::{Chunk, Group, Items, Source};
 use crate::clock::{Clock, NodeId};
 use crate::document::codec::Writer;
-use crate::engine::context::Context;
+use crate::engine::context::LinkContext;
 use crate::engine::message::chunk::CellName;
 use crate::engine::message::{AskedClock, Compared, Goal, Message, Mode};
 use crate::engine::state::Listing;
@@ -138,7 +138,7 @@ impl Server {
     }
 
     /// Does one slice of the work of all sessions. One session after the other gets ready.
-    pub(super) fn work(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn work(&mut self, cx: &mut LinkContext<'_>) {
         let budget = &mut Budget::of_step(&cx.config.limits);
         while budget.is_left()
             && let Some(group) = self.dropped.pop()
@@ -166,12 +166,12 @@ impl Serve {
     }
 
     /// Like [`Serve::advance`], with the budget of a whole step.
-    fn step(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+    fn step(&mut self, peer: NodeId, cx: &mut LinkContext<'_>) {
         self.advance(peer, &mut Budget::of_step(&cx.config.limits), cx);
     }
 
     /// Works until the budget ends. When the work is done, sends the symbols or the chunks that are due.
-    fn advance(&mut self, peer: NodeId, budget: &mut Budget, cx: &mut Context<'_>) {
+    fn advance(&mut self, peer: NodeId, budget: &mut Budget, cx: &mut LinkContext<'_>) {
         while budget.is_left()
             && let Some(work) = self.work.take()
         {
@@ -188,7 +188,7 @@ impl Serve {
     }
 
     /// Returns the work that is left.
-    fn work_on(&mut self, work: Work, peer: NodeId, budget: &mut Budget, cx: &mut Context<'_>) -> Option<Work> {
+    fn work_on(&mut self, work: Work, peer: NodeId, budget: &mut Budget, cx: &mut LinkContext<'_>) -> Option<Work> {
         match work {
             Work::List(mut listing) => {
                 let mut documents = listing.next_group(budget);
@@ -200,7 +200,7 @@ impl Serve {
             }
             Work::Hash => {
                 let Comparing { items, encoder } = self.comparing.as_mut()?;
-                Some(if self.source.hash(items, encoder, cx.state, budget) { Work::Encode } else { Work::Hash })
+                Some(if self.source.hash(items, encoder, &cx.state, budget) { Work::Encode } else { Work::Hash })
             }
             Work::Encode => {
                 let comparing = self.comparing.as_mut()?;
@@ -213,7 +213,7 @@ impl Serve {
                 cx.send(peer, &Message::SyncSymbols { session: self.session, of, start, items, body: &w.bytes });
                 None
             }
-            Work::Choose(items, wanted) => match self.source.choose(&items, &wanted, cx.state, budget) {
+            Work::Choose(items, wanted) => match self.source.choose(&items, &wanted, &cx.state, budget) {
                 true => self.begin_comparison(),
                 false => Some(Work::Choose(items, wanted)),
             },
@@ -255,7 +255,7 @@ impl Server {
         session: u64,
         goal: Goal,
         clock: &AskedClock,
-        cx: &mut Context<'_>,
+        cx: &mut LinkContext<'_>,
     ) {
         cx.flush_group();
         check_asked_clock(peer, clock, cx);
@@ -309,8 +309,8 @@ impl Server {
     }
 
     /// Chooses how to serve a peer that has the clock `theirs`. Returns `None` if the peer cannot be served now.
-    fn mode_for(&mut self, peer: NodeId, theirs: &Clock, is_repair: bool, cx: &mut Context<'_>) -> Option<Mode> {
-        if cx.fences.would_leak_to(theirs, cx.state) {
+    fn mode_for(&mut self, peer: NodeId, theirs: &Clock, is_repair: bool, cx: &mut LinkContext<'_>) -> Option<Mode> {
+        if cx.fences.would_leak_to(theirs, &cx.state) {
             return None;
         }
         // Rule R3: removal records below the floor may be gone, so the states must be compared.
@@ -336,7 +336,7 @@ impl Server {
         Some(serve)
     }
 
-    pub(super) fn on_sync_more(&mut self, peer: NodeId, session: u64, have: usize, cx: &mut Context<'_>) {
+    pub(super) fn on_sync_more(&mut self, peer: NodeId, session: u64, have: usize, cx: &mut LinkContext<'_>) {
         let Some(serve) = self.serve_mut(peer, session, cx.now).filter(|serve| serve.work.is_none()) else { return };
         if serve.comparing.as_ref().is_some_and(|comparing| comparing.encoder.made() == have) {
             serve.work = Some(Work::Encode);
@@ -351,7 +351,7 @@ impl Server {
         (session, of): (u64, Compared),
         whole: bool,
         wanted: &[u64],
-        cx: &mut Context<'_>,
+        cx: &mut LinkContext<'_>,
     ) {
         let waits = |serve: &&mut Serve| serve.session == session && serve.work.is_none();
         let Some(serve) = self.serves.get_mut(&peer).filter(waits) else { return };
@@ -370,7 +370,7 @@ impl Server {
         serve.step(peer, cx);
     }
 
-    fn resume_serve(&mut self, peer: NodeId, session: u64, chunk: u32, cx: &mut Context<'_>) {
+    fn resume_serve(&mut self, peer: NodeId, session: u64, chunk: u32, cx: &mut LinkContext<'_>) {
         let resumable = self.serves.get_mut(&peer).filter(|serve| {
             serve.session == session
                 && serve.comparing.is_none()
@@ -392,7 +392,7 @@ impl Server {
         serve.step(peer, cx);
     }
 
-    pub(super) fn on_sync_ack(&mut self, peer: NodeId, session: u64, next: u32, cx: &mut Context<'_>) {
+    pub(super) fn on_sync_ack(&mut self, peer: NodeId, session: u64, next: u32, cx: &mut LinkContext<'_>) {
         let limits = cx.config.limits;
         let Some(serve) = self.serve_mut(peer, session, cx.now) else { return };
         while serve.acked < next
@@ -415,7 +415,7 @@ impl Server {
     }
 
     /// Ends sessions whose receiver was silent for too long.
-    pub(super) fn expire_serves(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn expire_serves(&mut self, cx: &mut LinkContext<'_>) {
         let resume_ms = cx.config.limits.session_resume_ms;
         let end_ms = |serve: &Serve| serve.unlinked_ms.map_or(serve.touched_ms + IDLE_MS_MAX, |ms| ms + resume_ms);
         self.end_if(|peer, serve| {

@@ -7,7 +7,7 @@ use super::serve::Server;
 use crate::clock::{Incarnation, NodeId};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
-use crate::engine::context::Context;
+use crate::engine::context::{DataContext, LinkContext};
 use crate::engine::message::{Digests, Message};
 use crate::engine::{LinkId, Now};
 
@@ -34,14 +34,14 @@ impl Synchronizer {
         &self.server
     }
 
-    /// Handles a message of a catch-up, a repair or the self-check. After a result, call [`Self::start_next`].
+    /// Handles a message of a catch-up, a repair or the self-check. Call [`Self::finish_if_complete`] afterwards.
     pub(in crate::engine) fn handle_message(
         &mut self,
         peer: NodeId,
         message: Message<'_>,
         table: &PeerSlots,
-        cx: &mut Context<'_>,
-    ) -> Result<Option<Finished>, DecodeError> {
+        cx: &mut LinkContext<'_>,
+    ) -> Result<(), DecodeError> {
         let Self { puller, server, checker } = self;
         match message {
             Message::SyncRequest { session, goal, clock } => server.on_sync_request(peer, session, goal, &clock, cx),
@@ -78,19 +78,26 @@ impl Synchronizer {
             }
             _ => {}
         }
-        if let Some(Finished::Repair) = puller.finished {
-            checker.check_again(cx.now);
+        Ok(())
+    }
+
+    /// Joins the cells of a session whose last chunk has arrived. No other method changes the documents. After a result,
+    /// call [`Self::start_next`].
+    pub(in crate::engine) fn finish_if_complete(&mut self, cx: &mut DataContext<'_>) -> Option<Finished> {
+        let finished = self.puller.finish_if_complete(cx)?;
+        if let Finished::Repair = finished {
+            self.checker.check_again(cx.now);
         }
-        Ok(puller.finished.take())
+        Some(finished)
     }
 
     /// Starts the next session that waits.
-    pub(in crate::engine) fn start_next(&mut self, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn start_next(&mut self, cx: &mut LinkContext<'_>) {
         self.puller.start_pull(cx);
     }
 
     /// Catches up with `peer` as soon as no other session runs.
-    pub(in crate::engine) fn want_pull(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn want_pull(&mut self, peer: NodeId, cx: &mut LinkContext<'_>) {
         self.puller.want_pull(peer, cx);
     }
 
@@ -102,7 +109,7 @@ impl Synchronizer {
         theirs: Digests,
         has_data: bool,
         is_first: bool,
-        cx: &mut Context<'_>,
+        cx: &mut LinkContext<'_>,
     ) -> bool {
         let ours = cx.state.digests();
         if ours == theirs {
@@ -120,16 +127,16 @@ impl Synchronizer {
     }
 
     /// Call this once for each round of heartbeats.
-    pub(in crate::engine) fn ask_for_missing(&mut self, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn ask_for_missing(&mut self, cx: &mut LinkContext<'_>) {
         self.puller.ask_for_missing(cx);
     }
 
-    pub(in crate::engine) fn on_backlog(&mut self, peer: NodeId, link: LinkId, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn on_backlog(&mut self, peer: NodeId, link: LinkId, cx: &mut LinkContext<'_>) {
         self.puller.on_backlog(peer, link, cx);
     }
 
     /// The link of `peer` broke, or was replaced. The sessions in both directions wait until the peer comes back.
-    pub(in crate::engine) fn on_unlinked(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn on_unlinked(&mut self, peer: NodeId, cx: &mut LinkContext<'_>) {
         self.server.on_unlinked(&peer, cx.now);
         self.puller.suspend_pull(peer, cx);
     }
@@ -139,7 +146,7 @@ impl Synchronizer {
         self.server.has_work() || self.puller.is_reconciling() || self.puller.is_reusing()
     }
 
-    pub(in crate::engine) fn on_tick(&mut self, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn on_tick(&mut self, cx: &mut LinkContext<'_>) {
         if self.puller.is_reconciling() {
             self.puller.reconcile(cx);
         } else if self.puller.is_reusing() {

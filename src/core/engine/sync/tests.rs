@@ -7,7 +7,7 @@ use super::serve::Server;
 use crate::clock::NodeId;
 use crate::document::codec::DecodeError;
 use crate::document::{EntryRef, Write};
-use crate::engine::context::Context;
+use crate::engine::context::LinkContext;
 use crate::engine::fixture::Fixture;
 use crate::engine::message::{Compared, Goal, Mode};
 use crate::engine::replica::lend;
@@ -156,7 +156,7 @@ fn linked() -> (Fixture, [NodeId; 2]) {
 }
 
 /// Asks `peer` for a catch-up, and lets it begin.
-fn started(peer: NodeId, mode: Mode, cx: &mut Context<'_>) -> (Puller, u64) {
+fn started(peer: NodeId, mode: Mode, cx: &mut LinkContext<'_>) -> (Puller, u64) {
     let mut puller = Puller::new(&cx.config.incarnation);
     puller.want_pull(peer, cx);
     let session = puller.current.as_ref().unwrap().session;
@@ -167,7 +167,7 @@ fn started(peer: NodeId, mode: Mode, cx: &mut Context<'_>) -> (Puller, u64) {
 #[test]
 fn a_peer_cannot_keep_a_session_open_with_empty_answers() {
     let (mut node, [peer, _]) = linked();
-    let cx = &mut lend!(ops, node, node.now);
+    let cx = &mut lend!(links, node, node.now);
     let (mut puller, session) = started(peer, Mode::Compare, cx);
     let refused = puller.on_sync_symbols(peer, (session, Compared::States), 0, 0, &[], cx);
     assert_eq!(refused, Err(DecodeError::Bounds("the symbols of a block")));
@@ -183,7 +183,7 @@ fn a_peer_cannot_keep_a_session_open_with_empty_answers() {
 #[test]
 fn repeated_comparisons_of_one_peer_are_rate_limited() {
     let ((mut node, [peer, _]), mut server) = (linked(), Server::default());
-    let cx = &mut lend!(ops, node, node.now);
+    let cx = &mut lend!(links, node, node.now);
     let is_served = |session: &u64| {
         server.on_sync_request(peer, *session, Goal::Repair((0..10).collect()), &Default::default(), cx);
         server.comparing() == Some(*session)
@@ -195,7 +195,7 @@ fn repeated_comparisons_of_one_peer_are_rate_limited() {
 #[test]
 fn a_peer_that_stalls_a_catch_up_is_not_asked_again_before_the_others() {
     let (mut node, [a, b]) = linked();
-    let (stalls, other, cx) = (a.min(b), a.max(b), &mut lend!(ops, node, node.now));
+    let (stalls, other, cx) = (a.min(b), a.max(b), &mut lend!(links, node, node.now));
     let (mut puller, _) = started(stalls, Mode::Incremental, cx);
     puller.want_pull(stalls, cx);
     puller.want_pull(other, cx);
@@ -207,7 +207,7 @@ fn a_peer_that_stalls_a_catch_up_is_not_asked_again_before_the_others() {
 #[test]
 fn a_slow_peer_gets_more_time_unless_a_faster_peer_waits() {
     let (mut node, [slow, other]) = linked();
-    let (mut puller, cx) = (Puller::new(&node.config.incarnation), &mut lend!(ops, node, node.now));
+    let (mut puller, cx) = (Puller::new(&node.config.incarnation), &mut lend!(links, node, node.now));
     puller.want_pull(slow, cx);
     // The first session stalls, the second one starts, and it outlives the first time limit.
     let running = [(); 4].map(|()| {

@@ -18,7 +18,7 @@ use crate::clock::{Dot, Slot};
 use crate::crdt::{Value, counter};
 use crate::document::codec::encode_serde;
 use crate::document::{Address, PlannedOp};
-use crate::engine::context::Context;
+use crate::engine::context::DataContext;
 use crate::engine::members::MembershipView;
 use crate::engine::paxos::lock::RequestId;
 use crate::engine::paxos::{FieldsChange, FieldsOutcome, QuorumReply, QuorumRequestId, QuorumResult};
@@ -76,7 +76,7 @@ impl Inheritance {
 
     /// Call this at a clean stop, before the last commit. From now on, writes to counters fail. Returns true if
     /// it has asked for a commit.
-    pub fn stop_counting(&mut self, cx: &mut Context<'_>) -> bool {
+    pub fn stop_counting(&mut self, cx: &mut DataContext<'_>) -> bool {
         self.has_stopped = true;
         let has_changed = self.has_counted || self.claim == Claim::Answered;
         if has_changed {
@@ -85,7 +85,7 @@ impl Inheritance {
         has_changed
     }
 
-    fn save(&mut self, cx: &mut Context<'_>) {
+    fn save(&mut self, cx: &mut DataContext<'_>) {
         let Inheritance { stopped: StoppedReplicas { slots, .. }, has_counted, is_unsaved, .. } = self;
         slots.retain(|slot| cx.state.has_entries_of(Slot(*slot)));
         slots.extend(has_counted.then_some(cx.own.slot.0));
@@ -137,7 +137,7 @@ impl Inheritance {
     pub fn take_over_shares(
         &mut self,
         planned: &mut [(&Address, PlannedOp)],
-        cx: &mut Context<'_>,
+        cx: &mut DataContext<'_>,
     ) -> Result<(), WriteError> {
         let is_share = |op: &PlannedOp| op.value.as_deref().is_some_and(Value::is_count);
         if !planned.iter().any(|(_, op)| is_share(op)) {
