@@ -1,28 +1,33 @@
 //! Layer 5: the replica. It gets inputs and the time, and returns outputs. See [`Replica`] for the contract.
 //!
-//! | | |
-//! |---|---|
-//! | [`replica`], [`io`] | the struct that owns the parts below; its inputs and its outputs |
-//! | `config`, `context`, `outbox` | what a part gets, and what it gives back |
-//! | [`state`], [`index`], [`fingerprint`] | the documents, an index of their dots, and their digest |
-//! | [`write`](mod@write), `growth` | local writes, and their limit in memory |
-//! | [`session`] | the tokens with which clients read their own writes on any node |
-//! | [`inheritance`] | merges the counter shares of earlier starts |
-//! | [`message`], [`wire`] | the messages between nodes, and how they carry clocks |
-//! | [`gossip`] | new batches on their way to every node |
-//! | [`sync`] | catch-up and repair between two nodes |
-//! | [`members`] | members, links to them, failure detection, eviction, fencing |
-//! | [`consensus`] | decisions by a majority of the voters |
-//! | [`conflicts`], [`schemas`] | open conflicts and the ledger of resolved ones; schemas and policies in use |
-//! | [`indexes`], [`vms`] | the indexes on fields that schemas declare; the VMs of each worker |
-//! | [`partition`] | reports of finished partitions |
-//! | [`past`] | the link to the archive, and when a past time is final |
-//! | [`audit`] | a hash chain of findings and decisions |
-//! | [`disk`] | the log, the rows of the store, and removal of old data |
-//! | [`checkpoint`] | files with the whole state |
-//! | [`keys`], [`incident`], [`arrivals`] | signatures, incidents, ages of ops |
-//! | `work` | keeps each step short, however large the state is |
-//! | [`limits`], [`timing`], [`hooks`] | bounds, durations, planted bugs |
+//! The engine has layers of its own. Each module imports only those below it in this table.
+//!
+//! | layer | | |
+//! |---|---|---|
+//! | 5 | [`replica`] | owns the parts, routes the inputs, and collects the outputs |
+//! | 4, observers | [`partition`] | reports of finished partitions |
+//! | | [`audit`] | a hash chain of findings and decisions |
+//! | | [`checkpoint`] | files with the whole state |
+//! | | [`indexes`] | the indexes on fields that schemas declare |
+//! | | [`conflicts`] | open conflicts, votes on them, and the ledger of resolved ones |
+//! | 3, protocols | [`disk`] | commits, flushes, the start from a store, and removal of old data |
+//! | | [`session`] | the tokens with which clients read their own writes on any node |
+//! | | [`past`] | the link to the archive, and when a past time is final |
+//! | | [`consensus`] | decisions by a majority of the voters |
+//! | | [`gossip`] | the batches of other nodes, as they arrive |
+//! | | [`sync`] | catch-up and repair between two nodes |
+//! | | [`write`](mod@write) | local writes |
+//! | | `context`, [`outgoing`] | what these parts may change; this node's ops on their way out |
+//! | 2 | [`members`] | members, links to them, failure detection, eviction, fencing |
+//! | | [`wire`] | encodes the messages of one link |
+//! | 1 | [`arrivals`], [`vms`], [`schemas`] | ages of ops; the VMs of each worker; schemas and policies in use |
+//! | | [`state`] | the documents, their clock, and the feed of their changes |
+//! | 0, plain types | `outbox`, [`io`] | the inputs and outputs of the replica |
+//! | | [`rows`], [`message`] | what is stored, and what is sent |
+//! | | [`paxos`] | the algorithm of the consensus, and its values |
+//! | | `config`, [`incident`], [`fingerprint`] | settings; faults for the operator; the digest of the documents |
+//! | | `work`, [`keys`] | keeps each step short, however large the state is; signatures |
+//! | | [`hooks`], [`timing`], [`limits`] | planted bugs, durations, bounds |
 //!
 //! Nothing here reads a clock, a socket or a disk, and nothing iterates over an unordered map.
 

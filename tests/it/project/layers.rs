@@ -1,8 +1,8 @@
 //! Checks the layers by reading the source: the layers that each may import, and the names that the core must not use.
 //!
-//! Cargo checks the borders between the crates. This test checks the layers within the crates `core` and `node`. It only
-//! searches the text, like `grep`: every `crate::layer` counts as an import, and so does a name that `lib.rs` re-exports
-//! and a chain of `super::` that leaves the layer. Comments do not count.
+//! Cargo checks the borders between the crates. This test checks the layers within the crates `core` and `node`, and
+//! within the engine. It only searches the text, like `grep`: every `crate::layer` counts as an import, and so does a
+//! name that the root re-exports and a chain of `super::` that leaves the layer. Comments do not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -34,8 +34,15 @@ const LAYERS: [(&str, u8); 19] = [
 /// From this height on, the unit tests of the node start a whole node. So they may import every layer.
 const TESTED_WITH_A_NODE: u8 = 2;
 
-/// The files of the engine that are not parts of it.
-const KNOW_THE_REPLICA: [&str; 4] = ["engine/replica/", "engine/mod.rs", "engine/test_cluster.rs", "/tests/"];
+/// The modules of the engine, one layer in each line. A module may import only those before it, so there is no circle.
+const ENGINE: [&str; 6] = [
+    "limits timing hooks keys work fingerprint incident config paxos message rows io outbox",
+    "state schemas vms arrivals",
+    "wire members",
+    "outgoing context write sync gossip consensus past session disk",
+    "conflicts indexes checkpoint audit partition",
+    "replica fixture test_cluster",
+];
 
 /// Names that the core must not use, and the alternatives.
 const FORBIDDEN: [(&str, &str); 9] = [
@@ -80,13 +87,38 @@ impl NodeNames {
                 names.exported.extend(items.map(|name| (name.to_string(), module.clone())));
             }
             if let Some((layer, _)) = source.layer() {
-                let words = words(source.without_tests());
-                let definitions = words.windows(2).filter(|pair| matches!(pair[0], "struct" | "enum" | "trait"));
-                names.defined.extend(definitions.map(|pair| (layer, pair[1].to_owned())));
+                names.defined.extend(source.types().map(|name| (layer, name.to_owned())));
             }
         }
         names
     }
+}
+
+/// The module behind each name that `engine/mod.rs` re-exports, and the modules that define each type.
+#[derive(Default)]
+struct EngineNames {
+    exported: BTreeMap<String, String>,
+    defined: BTreeSet<(String, String)>,
+}
+
+impl EngineNames {
+    fn of(sources: &[Source]) -> Self {
+        let mut names = Self::default();
+        for source in sources {
+            for export in source.code.split("pub use ").skip(1).filter(|_| source.path == "core/engine/mod.rs") {
+                let path = words(export.split(';').next().unwrap_or_default());
+                names.exported.extend(path[1..].iter().map(|name| (name.to_string(), path[0].to_owned())));
+            }
+            if let Some(module) = source.engine_module() {
+                names.defined.extend(source.types().map(|name| (module.to_owned(), name.to_owned())));
+            }
+        }
+        names
+    }
+}
+
+fn engine_rank(module: &str) -> Option<usize> {
+    ENGINE.iter().flat_map(|layer| words(layer)).position(|listed| listed == module)
 }
 
 fn names_layer(package: &str, name: &str) -> bool {
@@ -141,6 +173,40 @@ impl Source {
         if self.path.ends_with("tests.rs") { "" } else { self.code.split("#[cfg(test)]\nmod tests {").next().unwrap() }
     }
 
+    /// The structs, enums and traits that the file defines.
+    fn types(&self) -> impl Iterator<Item = &str> {
+        let words = words(self.without_tests());
+        let is_defined = |at: &usize| matches!(words[at - 1], "struct" | "enum" | "trait");
+        Vec::from_iter((1..words.len()).filter(is_defined).map(|at| words[at])).into_iter()
+    }
+
+    /// `None` outside the engine, for its `mod.rs`, and for its tests.
+    fn engine_module(&self) -> Option<&str> {
+        let below = self.path.strip_prefix("core/engine/").filter(|below| !below.contains("tests"))?;
+        below.split(['/', '.']).next().filter(|module| *module != "mod")
+    }
+
+    fn engine_complaints(&self, names: &EngineNames) -> Vec<String> {
+        let Some(own) = self.engine_module() else { return Vec::new() };
+        let Some(rank) = engine_rank(own) else { return vec![format!("src/{}: add it to `ENGINE`", self.path)] };
+        let code = self.without_tests();
+        let to_engine = "super::".repeat(self.path.trim_end_matches("/mod.rs").matches('/').count() - 1);
+        let paths = code.split("crate::engine::").skip(1).chain(code.split(&to_engine).skip(1));
+        let imports = paths.flat_map(names_after).map(|name| names.exported.get(name).map_or(name, String::as_str));
+        // An empty name is that of `*`.
+        let higher = imports.filter(|import| import.is_empty() || engine_rank(import) > Some(rank));
+        let mut complaints =
+            Vec::from_iter(higher.map(|it| format!("src/{}: `{own}` may not import `{it}`", self.path)));
+        // The lower module could call such methods without any import.
+        let headers = code.split("\nimpl").skip(1).filter_map(|block| block.split('{').next());
+        for name in headers.filter_map(inherent_type).filter(|_| own != "test_cluster") {
+            if !names.defined.contains(&(own.to_owned(), name.to_owned())) {
+                complaints.push(format!("src/{}: `{own}` adds methods to `{name}` of another module", self.path));
+            }
+        }
+        complaints
+    }
+
     /// The modules at the root of the crate that `code` of this file names.
     fn imports<'a>(&self, code: &'a str, names: &'a NodeNames) -> Vec<&'a str> {
         let depth = self.path.trim_end_matches("/mod.rs").matches('/').count();
@@ -187,15 +253,10 @@ impl Source {
         complaints
     }
 
-    fn complaints(&self, names: &NodeNames) -> Vec<String> {
+    fn complaints(&self, names: &NodeNames, engine: &EngineNames) -> Vec<String> {
         let package = self.path.split(['/', '.']).next().unwrap_or_default();
         let mut complaints = self.layer_complaints(package, names);
-        let is_part =
-            self.path.starts_with("core/engine/") && !KNOW_THE_REPLICA.iter().any(|it| self.path.contains(it));
-        // `Replica(…)` is a record of the log.
-        if is_part && words(&self.without_tests().replace("Replica(", "")).contains(&"Replica") {
-            complaints.push(format!("src/{}: a part of the engine may not name `Replica`: use a context", self.path));
-        }
+        complaints.extend(self.engine_complaints(engine));
         if matches!(package, "cli" | "main") {
             let code = self.code.split("#[cfg(test)]").next().unwrap_or_default();
             for word in PAST_OUTPUT.iter().filter(|word| code.contains(**word)) {
@@ -277,16 +338,17 @@ fn has_word(code: &str, text: &str) -> bool {
 fn each_layer_imports_only_what_is_below_it_and_the_core_does_no_io() {
     let sources = sources();
     assert!(sources.len() > 100, "src/ was not read: {} files", sources.len());
-    let names = NodeNames::of(&sources);
-    let complaints: Vec<String> = sources.iter().flat_map(|source| source.complaints(&names)).collect();
+    let (names, engine) = (NodeNames::of(&sources), EngineNames::of(&sources));
+    let complaints: Vec<String> = sources.iter().flat_map(|source| source.complaints(&names, &engine)).collect();
     assert!(complaints.is_empty(), "{}", complaints.join("\n"));
 }
 
 /// Plants violations, to prove that the check finds them.
 #[test]
 fn a_planted_violation_is_seen() {
-    let names = NodeNames::of(&sources());
-    let seen = |path: &str, text: &str| !Source::of(path, text).complaints(&names).is_empty();
+    let sources = sources();
+    let (names, engine) = (NodeNames::of(&sources), EngineNames::of(&sources));
+    let seen = |path: &str, text: &str| !Source::of(path, text).complaints(&names, &engine).is_empty();
     for (path, text) in [
         ("core/clock/dot.rs", "use crate::engine::Replica;"),
         ("core/document/cell.rs", "use crate::{clock::Dot, engine::{Now, Replica}};"),
@@ -305,11 +367,18 @@ fn a_planted_violation_is_seen() {
         ("node/fleet/tasks.rs", "\nimpl DataNode { fn tasks(&self) {} }"),
         ("node/cluster/lock.rs", "\nimpl Host for Runtime {}"),
         ("node/new/mod.rs", ""),
-        ("core/engine/sync/pull.rs", "impl Replica { fn start_pull(&mut self) {} }"),
-        ("core/engine/audit/log.rs", "fn record(replica: &mut super::Replica) {}"),
+        ("core/engine/sync/pull.rs", "\nimpl Replica { fn start_pull(&mut self) {} }"),
+        ("core/engine/sync/pull.rs", "\nimpl State { fn set_clock(&mut self) {} }"),
+        ("core/engine/sync/pull.rs", "use crate::engine::gossip::live::Parked;"),
+        ("core/engine/members/peer.rs", "use crate::engine::{Config, Loaded};"),
+        ("core/engine/members/fence/mod.rs", "use super::super::consensus::Consensus;"),
+        ("core/engine/state/mod.rs", "use super::conflicts::Conflicts;"),
+        ("core/engine/message.rs", "use super::*;"),
+        ("core/engine/new.rs", ""),
+        ("core/engine/audit/log.rs", "fn record(replica: &mut crate::engine::Replica) {}"),
         ("core/engine/gossip/live.rs", "let now = std::time::SystemTime::now();"),
         ("core/engine/gossip/live.rs", "use std::time::{Duration, SystemTime};"),
-        ("core/engine/queue.rs", "async fn claim() {}"),
+        ("core/engine/work.rs", "async fn claim() {}"),
         ("fleet/queue.rs", "tokio::time::sleep(LOOK).await"),
         ("core/crdt/set.rs", "let n = rand::random();"),
         ("cli/status.rs", "println!(\"{name}\");"),
@@ -324,6 +393,7 @@ fn a_planted_violation_is_seen() {
     for (path, text) in [
         ("core/engine/gossip/live.rs", "use crate::document::Batch; // not crate::net, not tokio"),
         ("core/engine/members/peer.rs", "peers: FxHashMap<u64, u64>,\nself.peers.get(&1); self.names.iter();"),
+        ("core/engine/state/join.rs", "use super::conflicts::NewSibling;\nuse crate::engine::{Config, rows};"),
         ("fleet/queue.rs", "async fn claim() {}"),
         ("node/fleet/tasks.rs", "use crate::{Broken, Lock, Receipt};\nimpl Tasks {}"),
         ("node/data/find/walk.rs", "use super::super::read::page;"),
@@ -331,6 +401,22 @@ fn a_planted_violation_is_seen() {
     ] {
         assert!(!seen(path, text), "wrongly seen in {path}: {text}");
     }
+}
+
+/// The compiler keeps other files from private fields. So it is enough to read the file that has the clock.
+#[test]
+fn only_three_methods_move_the_clock_of_the_state() {
+    let sources = sources();
+    let code = |path: &str| &sources.iter().find(|source| source.path == path).unwrap().code;
+    let (state, clock) = (code("core/engine/state/mod.rs"), code("core/engine/state/clock.rs"));
+    for (code, name) in [(state, "State"), (clock, "Rows")] {
+        let fields = code.split_once(&format!("struct {name} {{")).unwrap().1.split_once("\n}").unwrap().0;
+        assert!(!words(fields).contains(&"pub"), "`{name}` has a field that is not private");
+    }
+    let changes = [".set(", ".raise(", ".join(", ".meet(", ".clone_from(", " = "].map(|it| format!("rows.clock{it}"));
+    let moves = |body: &&str| changes.iter().any(|it| body.contains(it)) || body.contains("&mut self.rows.clock");
+    let movers = Vec::from_iter(clock.split(" fn ").filter(moves).map(|body| words(body)[0]));
+    assert_eq!(movers, ["advance_clock", "join_clock", "restore_clock"]);
 }
 
 /// The largest types of garage, quinn, redb and iroh have 35 to 96 methods.
