@@ -86,7 +86,7 @@ impl Driver {
             let is_replaced = ageing.generated_starts - start <= ageing.replaced_members;
             self.generate_start(start, sleeper, is_replaced, &mut old.state);
         }
-        // These removal records are long gone.
+        // These tombstones are long gone.
         let clock = old.state.clock().clone();
         old.state.raise_floor(&clock);
         let world = &mut self.world;

@@ -59,8 +59,8 @@ probes! {
     ClockBehind, "a node continues to write after its clock was set back";
     StorageFailed, "a disk fails";
     StorageRecovered, "a failed disk works again";
-    FloorRaised, "a node deletes old removal records";
-    FloorForced, "a node deletes removal records early because there are too many";
+    FloorRaised, "a node deletes old tombstones";
+    FloorForced, "a node deletes tombstones early because there are too many";
     Siblings, "a client reads a field that has siblings";
     Partitioned, "a node reports that it cannot reach some members";
     AckUnknown, "a client never learns if its write was stored";

@@ -43,7 +43,7 @@ pub struct ClusterView {
     pub cells: u64,
     /// The number of entries in these cells. Concurrent writes leave several in one cell.
     pub entries: u64,
-    /// The number of removals that the node remembers for its peers.
+    /// The number of tombstones: the removals that the node remembers for its peers.
     pub removal_records: u64,
     /// The estimated size of the state in memory.
     pub bytes: u64,

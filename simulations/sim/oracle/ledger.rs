@@ -20,7 +20,7 @@ pub struct Op {
     /// The hash that a live entry of this op adds to a state's digest. `None` for a removal, and for an op that its own
     /// transaction superseded.
     pub entry: Option<u128>,
-    /// True if the op has an entry: a value or a removal record.
+    /// True if the op has an entry: a value or a tombstone.
     pub lives: bool,
     pub kills: SmallVec<[GlobalDot; 2]>,
     pub killed_by: SmallVec<[GlobalDot; 2]>,
@@ -129,7 +129,7 @@ impl Ledger {
             copies.iter().filter(|(name, copy)| !copy.is_same(now(name))).collect();
         let before = entries(changed.iter().copied());
         let after = entries(changed.iter().map(|(name, _)| (*name, now(name))));
-        // A tick that writes can also drop removal records that every member has.
+        // A tick that writes can also drop tombstones that every member has.
         let kept = before.iter().filter(|(key, (_, value))| value.is_some() || after.contains_key(*key));
         if to < from || (to == from && !kept.eq(after.iter())) {
             return wrong("dots", format!("a write moved the own clock from {from} to {to} and changed entries"));

@@ -3,7 +3,7 @@
 //!
 //! After each input, the oracle checks the digest of the state. Each op that enters the clock changes the expected
 //! digest: its own entry is added, and the entries that it supersedes are subtracted. After each catch-up and each
-//! start, the oracle checks every entry, including removal records.
+//! start, the oracle checks every entry, including tombstones.
 
 use folkmoot_core::clock::{Clock, Dot, Order};
 use folkmoot_core::engine::Replica;
@@ -128,8 +128,7 @@ impl Shadow {
         self.digest = digest;
     }
 
-    /// Compares all entries. They must match exactly, except that removal records below the collection floor can be
-    /// gone.
+    /// Compares all entries. They must match exactly, except that tombstones below the collection floor can be gone.
     pub fn check_entries(&self, replica: &Replica, ledger: &Ledger) -> Verdict {
         if self.blind {
             return Ok(());
@@ -152,7 +151,7 @@ impl Shadow {
             for seq in 1..=to {
                 let Some(op) = ledger.op((number, seq)) else { continue };
                 if op.lives && !op.killed_by.iter().any(|killer| self.covers(*killer)) {
-                    // Below the collection floor, a removal record may be gone or still be there.
+                    // Below the collection floor, a tombstone may be gone or still be there.
                     let optional = op.entry.is_none() && state.floor().covers(Dot::new(slot, seq));
                     if !optional || held.binary_search(&(number, seq)).is_ok() {
                         expected.push((number, seq));

@@ -2,7 +2,7 @@
 //! alone, and never on what other members have. It can be "unknown", but it is never a guess.
 //!
 //! - A *version* is one written value. It descends from the values that it replaces. A removal has no value, so the
-//!   next write descends from nothing, whether or not the removal record still exists.
+//!   next write descends from nothing, whether or not the tombstone still exists.
 //! - The *depth* of a version is 1 + the highest depth that it replaces.
 //! - A *chain* is a series of versions of one replica, in which each descends from the one before. A replica usually
 //!   has one chain in a register. It starts another if a removal took away its last version.

@@ -1,8 +1,8 @@
 //! A cell is the smallest unit that merges. It contains entries, each with its own dot. An entry without a value is a
-//! *removal record*: it stands for a removal that some members may not have seen yet.
+//! *tombstone*: it stands for a removal that some members may not have seen yet.
 //!
 //! In the packed form, the entries of a cell are sorted by dot. Numbers are little-endian. Each entry has this layout:
-//! `dot u64 | hybrid time u64 | value length + 1, u32 (0 = removal record) | value`.
+//! `dot u64 | hybrid time u64 | value length + 1, u32 (0 = tombstone) | value`.
 
 use crate::clock::{Dot, HybridTime};
 
@@ -66,7 +66,7 @@ impl<'a> CellKey<'a> {
 pub struct EntryRef<'a> {
     pub dot: Dot,
     pub at: HybridTime,
-    /// `None` marks a removal record.
+    /// `None` marks a tombstone.
     pub value: Option<&'a [u8]>,
 }
 
@@ -102,7 +102,7 @@ impl<'a> CellRef<'a> {
         Entries { rest: self.packed }
     }
 
-    /// False if the cell has only removal records.
+    /// False if the cell has only tombstones.
     #[inline]
     pub fn has_value(&self) -> bool {
         self.entries().any(|entry| entry.value.is_some())
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_value_is_not_a_removal_record() {
+    fn an_empty_value_is_not_a_tombstone() {
         let packed = pack(&[entry(1, Some(b"")), entry(2, None)]);
         let values: Vec<_> = CellRef { key: &[], packed: &packed }.entries().map(|e| e.value).collect();
         assert_eq!(values, [Some(&b""[..]), None]);

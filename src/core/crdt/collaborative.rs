@@ -375,14 +375,16 @@ impl Draft {
             let (known, new): (Vec<&Live<'_>>, Vec<_>) =
                 state.live.iter().partition(|entry| marks.contains(&mark(entry.value)));
             let fits = known.len() >= marks.len() && new.iter().all(|entry| entry.replica != me);
-            fits.then(|| known.iter().map(|entry| entry.dot).chain(state.records.iter().copied()).collect::<Vec<_>>())
+            fits.then(|| {
+                known.iter().map(|entry| entry.dot).chain(state.tombstones.iter().copied()).collect::<Vec<_>>()
+            })
         };
         let snapshots = seen(&cells.snapshots, &self.made_on.snapshots)?;
         let changes = seen(&cells.changes, &self.made_on.changes)?;
         Some(match &self.edit {
             Edit::Nothing => Vec::new(),
             Edit::Change(change) => {
-                let supersedes = cells.changes.records.to_vec();
+                let supersedes = cells.changes.tombstones.to_vec();
                 vec![(CHANGES, Change { value: Some(change.clone()), supersedes })]
             }
             Edit::Snapshot(snapshot) => {

@@ -270,7 +270,7 @@ pub(crate) fn renew(plan: &mut Plan<'_>, seen: &[Seen<'_>], kind: FieldKind) {
 
 /// Adds `step` to the share of `me`, whatever the bounds.
 fn own_share(state: &State<'_>, me: ReplicaId, step: i128) -> Change {
-    let (mut up, mut down, mut supersedes) = (0i128, 0i128, state.records.to_vec());
+    let (mut up, mut down, mut supersedes) = (0i128, 0i128, state.tombstones.to_vec());
     for entry in state.live.iter().filter(|entry| entry.replica == me) {
         if let Ok(Value::Count { up: u, down: d }) = Value::decode(entry.value) {
             up += i128::from(u);

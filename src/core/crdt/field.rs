@@ -57,7 +57,7 @@ pub fn cell_of<'s, 'a>(seen: &'s [Seen<'a>], kind: FieldKind) -> Option<&'s Stat
     found.map(|cell| &cell.state).filter(|state| !state.live.is_empty())
 }
 
-/// The state of one cell, with its removal records. Empty if there is no such cell.
+/// The state of one cell, with its tombstones. Empty if there is no such cell.
 pub fn state_of<'a>(seen: &[Seen<'a>], kind: FieldKind, sub: &[u8]) -> State<'a> {
     let found = seen.iter().find(|cell| cell.kind == kind && cell.sub == sub);
     found.map(|cell| cell.state.clone()).unwrap_or_default()

@@ -84,7 +84,7 @@ impl Node {
         for (dot, (at, value)) in self.cells.get(sub).into_iter().flatten() {
             match value {
                 Some(value) => state.live.push(Live { dot: *dot, replica: replica(dot.slot().0), at: *at, value }),
-                None => state.records.push(*dot),
+                None => state.tombstones.push(*dot),
             }
         }
         state

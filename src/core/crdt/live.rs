@@ -31,8 +31,8 @@ impl Live<'_> {
 pub struct State<'a> {
     /// The entries that no op has superseded.
     pub live: SmallVec<[Live<'a>; 2]>,
-    /// Removal records. Readers ignore them. The next write supersedes them, so that they do not pile up.
-    pub records: SmallVec<[Dot; 2]>,
+    /// Tombstones. Readers ignore them. The next write supersedes them, so that they do not pile up.
+    pub tombstones: SmallVec<[Dot; 2]>,
 }
 
 impl<'a> State<'a> {
@@ -45,7 +45,7 @@ impl<'a> State<'a> {
                     let replica = *replica_table.id(entry.dot.slot());
                     state.live.push(Live { dot: entry.dot, replica, at: entry.at, value });
                 }
-                None => state.records.push(entry.dot),
+                None => state.tombstones.push(entry.dot),
             }
         }
         state
@@ -56,9 +56,9 @@ impl<'a> State<'a> {
         document.cell(key).map(|cell| Self::of(cell, replica_table)).unwrap_or_default()
     }
 
-    /// Every dot of the cell, records included.
+    /// Every dot of the cell, tombstones included.
     pub fn dots(&self) -> Vec<Dot> {
-        self.live.iter().map(|entry| entry.dot).chain(self.records.iter().copied()).collect()
+        self.live.iter().map(|entry| entry.dot).chain(self.tombstones.iter().copied()).collect()
     }
 
     /// Plans a write that replaces all entries of the cell.

@@ -126,7 +126,7 @@ pub fn reopen(plan: &mut Plan<'_>, seen: &[Seen<'_>], values: &[Json]) -> Result
 /// Writes the latest entry of a cell again, and leaves its siblings. This also serves the marker of a set or a map.
 pub fn renew(plan: &mut Plan<'_>, cell: &Seen<'_>, keeps_base: bool) {
     let Some(latest) = latest(&cell.state.live) else { return };
-    let supersedes = std::iter::once(latest.dot).chain(cell.state.records.iter().copied()).collect();
+    let supersedes = std::iter::once(latest.dot).chain(cell.state.tombstones.iter().copied()).collect();
     let value = match cell.kind {
         FieldKind::Contested if keeps_base => version(plan, &[*latest], based::value(latest.value)),
         FieldKind::Contested => based::value(latest.value).to_vec(),

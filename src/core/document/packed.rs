@@ -62,7 +62,7 @@ impl Document {
         self.pages.iter().filter(|page| page.has_values()).map(|page| page.bytes().len()).sum()
     }
 
-    /// True if the document has several pages, and one of them has only removal records.
+    /// True if the document has several pages, and one of them has only tombstones.
     pub fn has_removed_pages(&self) -> bool {
         self.pages.len() > 1 && !self.pages.iter().all(Page::has_values)
     }
@@ -77,13 +77,13 @@ impl Document {
         self.pages.iter().find(|page| page.id == id)
     }
 
-    /// All cells, including those that have only removal records.
+    /// All cells, including those that have only tombstones.
     pub fn cells(&self) -> impl Iterator<Item = CellRef<'_>> {
         Cursor { cells: Cells::default(), later: self.pages.iter() }
     }
 
-    /// The cells that have a value. While a member is away, a busy set can have many more removal records than values.
-    /// This iterator skips their pages.
+    /// The cells that have a value. While a member is away, a busy set can have many more tombstones than values. This
+    /// iterator skips their pages.
     pub fn live_cells(&self) -> impl Iterator<Item = CellRef<'_>> {
         LiveCursor(Cursor { cells: Cells::default(), later: self.pages.iter() })
     }

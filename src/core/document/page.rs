@@ -90,7 +90,7 @@ impl Page {
         self.content.len() == 0
     }
 
-    /// False if the page has only removal records. Readers skip such a page.
+    /// False if the page has only tombstones. Readers skip such a page.
     pub fn has_values(&self) -> bool {
         self.content.has_values()
     }
@@ -169,7 +169,7 @@ impl Page {
             cell[6..6 + key.len()].copy_from_slice(key);
             cell[6 + key.len()..].copy_from_slice(entries);
         }
-        // Look behind the cell first. A set that is emptied in order has only removal records before it.
+        // Look behind the cell first. A set that is emptied in order has only tombstones before it.
         let (before, behind) = self.bytes().split_at(start);
         let any_value = |rest| Cells { rest }.any(|cell| cell.has_value());
         let is_value = CellRef { key, packed: entries }.has_value();

@@ -61,13 +61,13 @@ pub fn plan(
         out.truncate(start);
     }
     if let Some(document) = document {
-        out[start..].iter_mut().for_each(|op| replace_removal_records(document, op));
+        out[start..].iter_mut().for_each(|op| replace_tombstones(document, op));
     }
     planned
 }
 
 /// The planner reads only cells with values. An op that brings a removed cell back must still follow the removal.
-fn replace_removal_records(document: &Document, op: &mut PlannedOp) {
+fn replace_tombstones(document: &Document, op: &mut PlannedOp) {
     if op.supersedes.is_empty()
         && let Some(cell) = document.cell(&op.key).filter(|cell| !cell.has_value())
     {

@@ -199,19 +199,19 @@ fn a_document_that_was_overwritten_many_times_is_sent_once() {
 }
 
 #[test]
-fn removal_records_are_deleted_once_every_member_has_them() {
+fn tombstones_are_deleted_once_every_member_has_them() {
     let mut world = TestCluster::new(3);
     world.put(0, "disks/1", json!({"state": 0}));
     world.settle();
     world.partition(&[2], &[0, 1]);
     world.write(0, "disks/1", Write::Delete);
     world.settle();
-    assert!(world.replica(0).state().counts().removal_records > 0, "node 2 has not seen the removal");
+    assert!(world.replica(0).state().counts().tombstones > 0, "node 2 has not seen the removal");
     world.heal();
     world.settle();
     world.settle();
     for node in 0..3 {
-        assert_eq!(world.replica(node).state().counts().removal_records, 0, "node {node}");
+        assert_eq!(world.replica(node).state().counts().tombstones, 0, "node {node}");
     }
     assert!(world.agree());
 }

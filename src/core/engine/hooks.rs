@@ -126,7 +126,7 @@ mutants! {
     ReconcileForgets, "reconcile-forgets", "a full comparison keeps removed entries that only the asking node has";
     TouchedCompared, "touched-compared", "the self-check also compares shards that changed meanwhile";
     NeverMended, "never-mended", "a divergence is reported, but not repaired";
-    PrunedTooEarly, "pruned-too-early", "removal records are pruned while a member is away, and the floor is not raised";
+    PrunedTooEarly, "pruned-too-early", "tombstones are pruned while a member is away, and the floor is not raised";
     DigestForgetsRemoves, "digest-forgets-removes", "the digest of the state does not change when an entry is removed";
     HearsayAcknowledged, "hearsay-acknowledged", "`replicas:N` counts sent writes, not writes reported as durable";
     NeverAskedAgain, "never-asked-again", "a batch that was not applied is forgotten and never asked for";

@@ -75,9 +75,11 @@ pub struct Limits {
     pub session_stall_ms: u64,
     /// The time limit for resuming a session after its link broke, in ms.
     pub session_resume_ms: u64,
-    /// The maximum number of removal records to keep for members that are away. Each takes about 90 bytes, so the
-    /// default needs 90 MB. Above this limit, the collection floor rises, and such members compare their whole state
-    /// when they return.
+    /// The maximum number of tombstones to keep for members that are away. Each takes about 90 bytes, so the default
+    /// needs 90 MB. Above this limit, the collection floor rises, and such members compare their whole state when they
+    /// return.
+    ///
+    /// Scenario files set this limit by its name.
     pub removal_records: usize,
     /// Up to this number of members, each member has a link to every other. With more members, batches travel along
     /// [`tree`](super::members::tree)s.
@@ -87,7 +89,7 @@ pub struct Limits {
     /// The interval between two self-checks, in ms. A self-check compares each shard with a peer, and transfers up to
     /// 17 KB.
     pub self_check_ms: u64,
-    /// The interval between two clean-ups, in ms. A clean-up drops the removal records that the members have.
+    /// The interval between two clean-ups, in ms. A clean-up drops the tombstones that the members have.
     pub collect_ms: u64,
     /// Clean-ups stop waiting for a member that has lacked ops for this long, in ms. The member loses nothing, but its
     /// next catch-up compares the whole state. The default is longer than a reboot.

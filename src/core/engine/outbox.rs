@@ -40,7 +40,7 @@ pub struct Tally {
     pub entries_mended: u64,
     pub windows_closed: u64,
     pub floors_raised: u64,
-    /// The number of times that the collection floor rose early because there were too many removal records.
+    /// The number of times that the collection floor rose early because there were too many tombstones.
     pub floors_forced: u64,
     /// Counter shares of earlier starts that this replica has taken over.
     pub shares_inherited: u64,

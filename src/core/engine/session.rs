@@ -79,7 +79,7 @@ impl SessionToken {
         self.dropped_at(TOKEN_REPLICAS_MAX)
     }
 
-    /// Adds the entries of a document, including removal records. Skips the entries that `stable` covers.
+    /// Adds the entries of a document, including tombstones. Skips the entries that `stable` covers.
     pub fn see_document(&mut self, document: &Document, replica_table: &ReplicaTable, stable: &Clock) {
         self.merge(&Self::of_read(&unstable_in(document, stable), replica_table, stable));
     }
@@ -157,9 +157,9 @@ pub struct Sessions<'a> {
 
 impl Sessions<'_> {
     /// The token of a read of one document. It also covers the collection floor, because the reader sees the effect of
-    /// removals whose records are gone. An absent member may still lack these removals.
+    /// removals whose tombstones are gone. An absent member may still lack these removals.
     pub fn token_of(&self, document: Option<&Document>, stable: &Clock) -> SessionToken {
-        // A read must not visit all removal records of a busy set.
+        // A read must not visit all tombstones of a busy set.
         if document.is_some_and(Document::has_removed_pages) {
             return self.token_of_all(stable);
         }
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_covers_a_deletion_whose_records_are_gone() {
+    fn a_read_covers_a_deletion_whose_tombstones_are_gone() {
         let mut world =
             TestCluster::with_limits(2, Limits { removal_records: 0, collect_ms: 100, ..Limits::default() });
         world.set(0, "notes/1", "n", 1);

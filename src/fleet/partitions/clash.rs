@@ -1,8 +1,8 @@
 //! Finds the *clashes* of a partition: the places where its sides made conflicting writes.
 //!
 //! The input is a document from the history, as it was at the end of the partition. The present state is not enough:
-//! it forgets removal records, and the fields of a deleted document. Entries of one cell are always concurrent. So the
-//! times are needed only to distinguish this partition from earlier ones.
+//! it forgets tombstones, and the fields of a deleted document. Entries of one cell are always concurrent. So the times
+//! are needed only to distinguish this partition from earlier ones.
 
 use std::collections::BTreeMap;
 
@@ -87,8 +87,8 @@ impl<'a> Split<'a> {
         document.cells().flat_map(|cell| cell.entries()).any(|entry| entry.at >= self.from)
     }
 
-    /// Lists the clashes of a document, which must have exactly the removal records of the partition.
-    /// `earlier` reads the same document at an earlier time.
+    /// Lists the clashes of a document, which must have exactly the tombstones of the partition. `earlier` reads the
+    /// same document at an earlier time.
     pub fn clashes<E>(
         &self,
         document: &Document,
@@ -161,7 +161,7 @@ impl<'a> Split<'a> {
     }
 
     fn clash(&self, register: Option<Register>, mut writes: Vec<SideWrite>) -> Option<Clash> {
-        // A change of type leaves a removal record beside the new value.
+        // A change of type leaves a tombstone beside the new value.
         let valued: Vec<usize> = writes.iter().filter(|write| write.value.is_some()).map(|write| write.side).collect();
         writes.retain(|write| write.value.is_some() || !valued.contains(&write.side));
         writes.sort_by_key(|it| std::cmp::Reverse((it.at, *self.replica_table.id(it.dot.slot()), it.dot.seq())));

@@ -97,9 +97,9 @@ impl Cluster {
         self.members.refused().await
     }
 
-    /// Removes a lost member from the cluster. Other nodes no longer wait for this member, and no longer keep removal
-    /// records for it. A quorum must agree, so that the two sides of a partition cannot evict each other. If the member
-    /// returns, it is treated like a new one.
+    /// Removes a lost member from the cluster. Other nodes no longer wait for this member, and no longer keep
+    /// tombstones for it. A quorum must agree, so that the two sides of a partition cannot evict each other. If the
+    /// member returns, it is treated like a new one.
     pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), ClusterError> {
         self.members.evict(member, by).await
     }

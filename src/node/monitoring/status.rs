@@ -78,7 +78,7 @@ impl Cluster {
             documents: state.collections().filter(|(name, _)| !is_internal(name)).map(|(_, count)| count as u64).sum(),
             cells: counts.cells as u64,
             entries: counts.entries as u64,
-            removal_records: counts.removal_records as u64,
+            removal_records: counts.tombstones as u64,
             bytes: 0,
             parked_batches: replica.parked().len() as u64,
             replicas: state.writer_count() as u64,

@@ -55,12 +55,12 @@ pub(crate) struct DiskBudget {
     pub shrunk: watch::Sender<()>,
 }
 
-/// Frees the space of deleted documents: their removal records, the log, the files of the store, and the checkpoint.
+/// Frees the space of deleted documents: their tombstones, the log, the files of the store, and the checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Relief {
     /// The largest state since the last relief, in bytes. `None` until space has been short.
     peak_bytes: Option<usize>,
-    /// The store shrinks when the collection floor covers this clock. Until then, it has removal records.
+    /// The store shrinks when the collection floor covers this clock. Until then, it has tombstones.
     awaited_floor: Option<Clock>,
     log_freed: Option<Instant>,
 }
@@ -77,7 +77,7 @@ impl Relief {
         };
         let has_halved = self.peak_bytes.is_some_and(|peak| peak >= STATE_BYTES_MIN && bytes <= peak / 2);
         if has_halved {
-            self.awaited_floor = node.with_replica(|replica, now| replica.drop_removal_records(now)).ok();
+            self.awaited_floor = node.with_replica(|replica, now| replica.drop_tombstones(now)).ok();
         }
         let is_clean =
             self.awaited_floor.take_if(|floor| node.replica.read().state().floor().covers_all(floor)).is_some();

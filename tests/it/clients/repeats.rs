@@ -79,7 +79,7 @@ async fn short_lived_clients_replace_each_other_and_a_forgotten_one_cannot_repea
         }
         assert_eq!(node.http.metric("folkmoot_client_records").await, 100.0);
         let removals = async || node.http.metric("folkmoot_removal_records").await;
-        eventually("the removal records go away", removals, |count| *count == 0.0).await;
+        eventually("the tombstones go away", removals, |count| *count == 0.0).await;
         entries.push(node.http.metric("folkmoot_entries").await);
     }
     assert!(entries[1] < entries[0] + 50.0, "150 more clients have left entries behind: {entries:?}");
@@ -153,7 +153,7 @@ async fn one_token_keeps_counting_through_lost_answers_and_restarts() {
         }
         assert_eq!(node.http.metric("folkmoot_client_records").await, clients as f64);
         assert_eq!(node.http.metric("folkmoot_idempotency_keys").await, 0.0);
-        // The entries include removal records. Each start adds a share to each counter, and some system entries.
+        // The entries include tombstones. Each start adds a share to each counter, and some system entries.
         let growth = node.http.metric("folkmoot_entries").await - before;
         assert!(growth <= ((clients + 100) * (restarts + 4)) as f64, "the state has grown by {growth} entries");
     }

@@ -109,7 +109,7 @@ pub(super) fn tie(
     }
     // The anchors are in other cells, so they stay. But no node applies the edit before them (rule R1).
     let older = seen.iter().filter(|cell| cell.kind != kind).flat_map(|it| it.state.live.iter().chain(&it.hidden));
-    supersedes.extend(anchors.live.iter().chain(older.take(1)).map(|entry| entry.dot).chain(ties.records));
+    supersedes.extend(anchors.live.iter().chain(older.take(1)).map(|entry| entry.dot).chain(ties.tombstones));
     changes.push((TIES, Change { value: Some(encode(&ids)), supersedes }));
 }
 

@@ -25,7 +25,7 @@ impl Field {
             let replica = replica(dot.slot().0 as u8);
             match value {
                 Some(value) => state.live.push(Live { dot: *dot, replica, at: HybridTime(dot.seq()), value }),
-                None => state.records.push(*dot),
+                None => state.tombstones.push(*dot),
             }
         }
         cells

@@ -1,7 +1,7 @@
 //! Lists the documents that changed since a checkpoint.
 //!
-//! The index of dots cannot do this. A repair adds old dots, and a deleted document has no dot left once its removal
-//! records are collected. But the feed of the state reports every change of a page.
+//! The index of dots cannot do this. A repair adds old dots, and a deleted document has no dot left once its tombstones
+//! are collected. But the feed of the state reports every change of a page.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

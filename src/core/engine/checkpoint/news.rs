@@ -1,7 +1,7 @@
 //! Tells whether a replica has changes that are worth shipping.
 //!
 //! Hosts, agents and health checks report every few seconds, also in an idle cluster. A restored cluster has no use for
-//! these reports. So they cause no file, and travel with the next other change. So do collected removal records.
+//! these reports. So they cause no file, and travel with the next other change. So do collected tombstones.
 
 use super::ChangeLog;
 use crate::clock::Clock;
@@ -31,7 +31,7 @@ impl Seen {
     /// Moves to the present. Returns true if more than reports have changed.
     pub(in crate::engine) fn advance(&mut self, log: &mut ChangeLog, state: &mut State, schemas: &Schemas) -> bool {
         let position = Some(log.cut(state));
-        // The document may show no trace of a removal, because its removal record is collected already.
+        // The document may show no trace of a removal, because its tombstone is collected already.
         let (documents, removals) = (state.counts().documents, state.values_removed());
         let counts_differ = (documents, removals) != (self.documents, self.removals);
         let has_news = |name: &str| state.document(name).is_some_and(|it| is_news(name, it, &self.clock, schemas));

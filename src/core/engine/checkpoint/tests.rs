@@ -61,7 +61,7 @@ fn an_incremental_checkpoint_has_catch_ups_and_collected_deletions_but_not_the_r
     net.put(1, "notes/new", json!({ "n": 2 }));
     net.heal();
     net.run(12_000);
-    assert!(net.replica(0).state().document("notes/old").is_none(), "the removal records are collected");
+    assert!(net.replica(0).state().document("notes/old").is_none(), "the tombstones are collected");
     let _never_stored = take(&mut net, Some(&full.mark()), None);
     let next = take(&mut net, Some(&full.mark()), None);
     assert!(next.header.changed < 10, "{:?}", next.header);
@@ -77,7 +77,7 @@ fn an_incremental_checkpoint_has_catch_ups_and_collected_deletions_but_not_the_r
 }
 
 #[test]
-fn a_removed_field_is_news_once_whenever_its_removal_record_is_collected() {
+fn a_removed_field_is_news_once_whenever_its_tombstone_is_collected() {
     for is_seen_early in [false, true] {
         let (mut net, mut seen) = (settled(1), Seen::default());
         net.put(0, "notes/a", json!({ "kept": 1, "removed": 1 }));
@@ -86,7 +86,7 @@ fn a_removed_field_is_news_once_whenever_its_removal_record_is_collected() {
         net.write(0, "notes/a", Write::Edits(vec![Edit::Unset { field: "removed".into() }]));
         assert!(!is_seen_early || net.nodes[0].replica.has_news(&mut seen));
         net.run(12_000);
-        assert_eq!(net.replica(0).state().counts().removal_records, 0);
+        assert_eq!(net.replica(0).state().counts().tombstones, 0);
         assert_eq!(net.nodes[0].replica.has_news(&mut seen), !is_seen_early);
     }
 }

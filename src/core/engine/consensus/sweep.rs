@@ -260,7 +260,7 @@ impl Consensus {
                 let is_deleted = |earlier: &Earlier| {
                     settled.covers_all(&earlier.clock) && guard.writer.is_none_or(|node| !earlier.away.contains(&node))
                 };
-                // The removal records may be gone already. The collection floor covers all dropped records.
+                // The tombstones may be gone already. The collection floor covers all that were dropped.
                 self.sweep.earlier.as_ref().is_some_and(is_deleted)
                     && settled.covers_all(cx.state.floor())
                     && document.into_iter().flat_map(Document::cells).all(is_covered)

@@ -182,8 +182,8 @@ impl Loader {
     }
 
     /// True if documents with these digests and this number of entries match the rows of `meta`.
-    pub(in crate::engine) fn expects(&self, values: u128, records: u128, entries: u64) -> bool {
-        self.digest == Some(self.loaded.state.digest_row_of(values, records, entries))
+    pub(in crate::engine) fn expects(&self, values: u128, tombstone_digest: u128, entries: u64) -> bool {
+        self.digest == Some(self.loaded.state.digest_row_of(values, tombstone_digest, entries))
     }
 
     /// Checks that no row is missing, and continues with the log.

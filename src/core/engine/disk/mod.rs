@@ -9,7 +9,7 @@
 //! | [`load`] | loading the rows of the store |
 //! | [`replay`] | applying the log at a start |
 //! | [`salvage`] | recovering data from a damaged store |
-//! | [`removal`] | when removal records can be deleted |
+//! | [`removal`] | when tombstones can be deleted |
 
 pub mod load;
 pub(crate) mod persistence;

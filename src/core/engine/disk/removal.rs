@@ -1,14 +1,14 @@
-//! Deletes removal records once the members have them.
+//! Deletes tombstones once the members have them.
 
 use crate::clock::Clock;
 use crate::engine::context::DataContext;
 use crate::engine::state::State;
 
-/// The floor travels as a difference from the clock. So it also rises without removal records, once it lacks this many
+/// The floor travels as a difference from the clock. So it also rises without tombstones, once it lacks this many
 /// replicas. Their rows take about 50 KB on a new link.
 const FLOOR_LAG_REPLICAS: usize = 1_024;
 
-/// To drop the records of a document takes as long as to visit this many documents.
+/// To drop the tombstones of a document takes as long as to visit this many documents.
 const DOCUMENT_COST: usize = 16;
 
 /// Raises the floor in slices, because a clean-up can affect a million documents.
@@ -19,8 +19,8 @@ pub(in crate::engine) struct Collector {
 }
 
 impl Collector {
-    /// Starts to drop the removal records that the clean-up clock covers. If there are too many, the collection floor
-    /// rises without waiting for any member. Rule R3 makes both safe: a member below the floor compares its state.
+    /// Starts to drop the tombstones that the clean-up clock covers. If there are too many, the collection floor rises
+    /// without waiting for any member. Rule R3 makes both safe: a member below the floor compares its state.
     pub fn start(&mut self, durable: &Clock, cx: &mut DataContext<'_>) {
         if let Some(floor) = next_floor(durable, cx) {
             self.raise_to(&floor, cx);
@@ -49,16 +49,16 @@ impl Collector {
 /// `None` if the floor stays.
 fn next_floor(durable: &Clock, cx: &mut DataContext<'_>) -> Option<Clock> {
     let overview = cx.membership.overview();
-    let (records, state) = (cx.state.counts().removal_records, &mut *cx.state);
+    let (tombstones, state) = (cx.state.counts().tombstones, &mut *cx.state);
     state.plant_forgotten_replica(&overview.stable, cx.own.slot);
     let lacked = || overview.cleanup.differences(state.floor()).filter(|(_, _, floor)| *floor == 0);
-    if records == 0 && lacked().nth(FLOOR_LAG_REPLICAS).is_none() {
+    if tombstones == 0 && lacked().nth(FLOOR_LAG_REPLICAS).is_none() {
         return None;
     }
     if state.plant_early_pruning(durable) {
         return None;
     }
-    let forced = records > cx.config.limits.removal_records;
+    let forced = tombstones > cx.config.limits.removal_records;
     let floor = if forced { durable } else { &overview.cleanup };
     if state.floor().covers_all(floor) {
         return None;

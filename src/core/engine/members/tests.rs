@@ -132,11 +132,11 @@ fn only_the_clean_up_clock_skips_a_member_that_is_away() {
     world.write(a, "c/x", Write::Delete);
     world.put(b, "c/offline", json!({ "v": 2 }));
     let deletion = world.replica(a).membership().own_ops(world.replica(a).own_seq());
-    let has_records = |world: &TestCluster, node: usize| world.replica(node).state().document("c/x").is_some();
+    let has_tombstones = |world: &TestCluster, node: usize| world.replica(node).state().document("c/x").is_some();
     world.run(AWAY_MS - 10_000);
-    assert!(others.iter().all(|node| has_records(&world, *node)));
+    assert!(others.iter().all(|node| has_tombstones(&world, *node)));
     world.run(25_000);
-    assert!(!others.iter().any(|node| has_records(&world, *node)));
+    assert!(!others.iter().any(|node| has_tombstones(&world, *node)));
     assert!(!world.replica(a).membership().stable().covers_all(&deletion));
     world.heal();
     world.settle();

@@ -57,8 +57,8 @@ impl Goal {
 /// How a session finds the entries that the receiver lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Sends the cells with new entries. This mode requires that the sender still has all removal records that the
-    /// receiver needs.
+    /// Sends the cells with new entries. This mode requires that the sender still has all tombstones that the receiver
+    /// needs.
     Incremental,
     /// Sends every cell.
     Complete,

@@ -28,10 +28,10 @@ impl Replica {
         commit
     }
 
-    /// Starts to drop the removal records: a member that lacks them then compares its whole state. They are gone when
-    /// the collection floor covers the result.
-    pub fn drop_removal_records(&mut self, now: Now) -> Clock {
-        if self.state.counts().removal_records == 0 {
+    /// Starts to drop the tombstones: a member that lacks them then compares its whole state. They are gone when the
+    /// collection floor covers the result.
+    pub fn drop_tombstones(&mut self, now: Now) -> Clock {
+        if self.state.counts().tombstones == 0 {
             return Clock::new();
         }
         let floor = self.disk.durable().clone();

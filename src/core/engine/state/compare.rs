@@ -27,8 +27,8 @@ pub struct Scope {
     /// The salt for the hashes of the entries. Each session has its own salt.
     pub salt: u64,
     pub meet: Clock,
-    /// Removal records above this clock are compared, too. `None`: no removal records are compared.
-    pub records_above: Option<Clock>,
+    /// Tombstones above this clock are compared, too. `None`: no tombstones are compared.
+    pub tombstones_above: Option<Clock>,
     pub shards: Option<Shards>,
 }
 
@@ -58,9 +58,9 @@ impl Scope {
         self.shards.is_none() || self.holds(fingerprint::document_hash(name))
     }
 
-    /// Returns true if the comparison includes the removal record with this dot.
-    fn holds_record(&self, dot: Dot) -> bool {
-        self.records_above.as_ref().is_some_and(|floor| !floor.covers(dot))
+    /// Returns true if the comparison includes the tombstone with this dot.
+    fn holds_tombstone(&self, dot: Dot) -> bool {
+        self.tombstones_above.as_ref().is_some_and(|floor| !floor.covers(dot))
     }
 
     /// Returns true if the document has not changed since the comparison began.
@@ -85,7 +85,7 @@ impl State {
             for cell in document.cells() {
                 let cell_hash = fingerprint::cell_hash(document_hash, cell.key);
                 for entry in cell.entries().filter(|entry| scope.meet.covers(entry.dot)) {
-                    if entry.value.is_none() && !scope.holds_record(entry.dot) {
+                    if entry.value.is_none() && !scope.holds_tombstone(entry.dot) {
                         continue;
                     }
                     let hash = self.entry_hash(&entry, cell_hash);
@@ -124,8 +124,7 @@ impl State {
     }
 
     /// Checks the entries that arrived by gossip during the session. Drops such an entry if the sender's clock covers
-    /// it but the sender did not send it. The entry is dead at the sender, and its removal record may already be
-    /// deleted.
+    /// it but the sender did not send it. The entry is dead at the sender, and its tombstone may already be deleted.
     pub(in crate::engine) fn strike_since(&mut self, asked: &Clock, theirs: &Clock, sent: &BTreeSet<Dot>) -> usize {
         let mut doomed: Vec<(u32, Vec<u8>, Dot)> = Vec::new();
         for at in self.documents_between(asked, theirs) {

@@ -1,4 +1,4 @@
-//! Raises the collection floor. A list of the removal records names the documents to visit.
+//! Raises the collection floor. A list of the tombstones names the documents to visit.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,14 @@ use crate::engine::Mutant;
 use crate::engine::rows::journal::Change;
 
 impl State {
-    /// Raises the floor to cover `stable` and drops the removal records that the new floor covers.
+    /// Raises the floor to cover `stable` and drops the tombstones that the new floor covers.
     pub fn raise_floor(&mut self, stable: &Clock) {
         if self.floor.covers_all(stable) {
             return;
         }
         let raised: Clock = stable.above(&self.floor).collect();
-        let records = raised.iter().flat_map(|(slot, seq)| self.records_up_to(slot, seq));
-        let documents: BTreeSet<u32> = records.map(|(_, at)| at).collect();
+        let tombstones = raised.iter().flat_map(|(slot, seq)| self.tombstones_up_to(slot, seq));
+        let documents: BTreeSet<u32> = tombstones.map(|(_, at)| at).collect();
         self.journal.push(&Change::Floor(raised));
         self.floor.join(stable);
         let floor = self.floor.clone();
@@ -35,26 +35,26 @@ impl State {
             }
             self.release_if_empty(at);
         }
-        // Dropping removal records changes nothing that a reader could see.
+        // Dropping tombstones changes nothing that a reader could see.
         self.feed.read(&mut position).iter_mut().for_each(|it| (it.is_news, it.has_new_values) = (false, false));
         self.leftovers.unsifted.truncate(unsifted_before);
     }
 
     /// Like [`State::raise_floor`], but stops below `goal` after about `most` documents.
     pub(in crate::engine) fn raise_floor_towards(&mut self, goal: &Clock, most: usize) {
-        let (mut step, mut documents, mut records, mut further_pages) = (Clock::new(), BTreeSet::new(), 0, 0);
+        let (mut step, mut documents, mut tombstones, mut further_pages) = (Clock::new(), BTreeSet::new(), 0, 0);
         'slots: for (slot, seq) in goal.above(&self.floor) {
-            for (dot, at) in self.records_up_to(slot, seq) {
+            for (dot, at) in self.tombstones_up_to(slot, seq) {
                 if !documents.contains(&at) {
-                    // Each step reads its documents whole. So large sets must not lose only a few records in each step.
-                    if documents.len() >= most.max(1) && records >= further_pages {
+                    // Each step reads its documents whole. So large sets must not lose only a few tombstones at a time.
+                    if documents.len() >= most.max(1) && tombstones >= further_pages {
                         step.set(slot, dot.seq().saturating_sub(1));
                         break 'slots;
                     }
                     documents.insert(at);
                     further_pages += self.stored[at as usize].document.pages().len().saturating_sub(1);
                 }
-                records += 1;
+                tombstones += 1;
             }
             step.set(slot, seq);
         }
@@ -78,10 +78,10 @@ impl State {
         true
     }
 
-    /// The removal records of a replica between the floor and `seq`, each with the number of its document.
-    fn records_up_to(&self, slot: Slot, seq: u64) -> impl Iterator<Item = (Dot, u32)> {
+    /// The tombstones of a replica between the floor and `seq`, each with the number of its document.
+    fn tombstones_up_to(&self, slot: Slot, seq: u64) -> impl Iterator<Item = (Dot, u32)> {
         let (low, high) = (self.floor.get(slot).min(Dot::SEQ_MAX), seq.min(Dot::SEQ_MAX));
-        let records = self.removals.range(Dot::new(slot, low)..=Dot::new(slot, high));
-        records.filter(move |(dot, _)| dot.seq() > low).map(|(dot, at)| (*dot, *at))
+        let tombstones = self.removals.range(Dot::new(slot, low)..=Dot::new(slot, high));
+        tombstones.filter(move |(dot, _)| dot.seq() > low).map(|(dot, at)| (*dot, *at))
     }
 }

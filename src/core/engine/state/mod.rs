@@ -2,8 +2,8 @@
 //!
 //! The main rule: *a dot that is in the clock and not in the store is dead.* Three functions change cells.
 //! [`State::apply`] applies a live op. `change_cell` changes a cell without an op, and logs the difference: catch-ups,
-//! repairs and the replay of the log use it. [`State::raise_floor`] drops old removal records. All three end in
-//! `edit_cell`, which updates fingerprint, index and counts together with the entries, but logs nothing.
+//! repairs and the replay of the log use it. [`State::raise_floor`] drops old tombstones. All three end in `edit_cell`,
+//! which updates fingerprint, index and counts together with the entries, but logs nothing.
 //!
 //! All fields are private. The `clock` moves only in three methods, and other parts learn of changes from the `feed`.
 //!
@@ -85,7 +85,7 @@ pub struct Counts {
     pub documents: usize,
     pub cells: usize,
     pub entries: usize,
-    pub removal_records: usize,
+    pub tombstones: usize,
 }
 
 #[derive(Debug, Default)]
@@ -104,12 +104,12 @@ pub struct State {
     /// So they have their own map, which readers never visit.
     deleted: BTreeMap<Arc<str>, u32>,
     index: DotIndex,
-    /// The dot of each removal record, with the number of its document.
+    /// The dot of each tombstone, with the number of its document.
     removals: BTreeMap<Dot, u32>,
     fingerprint: Fingerprint,
-    /// A sum like `fingerprint`, but over the removal records. Nodes with the same data may have different sums. On one
+    /// A sum like `fingerprint`, but over the tombstones. Nodes with the same data may have different sums. On one
     /// node, the sums in memory and on disk must be equal.
-    records: u128,
+    tombstone_digest: u128,
     counts: Counts,
     /// The size of all cells and names.
     content_bytes: usize,
@@ -139,7 +139,7 @@ impl State {
         &self.replica_table
     }
 
-    /// The collection floor. Removal records that it covers may have been deleted (rule R3).
+    /// The collection floor. Tombstones that it covers may have been deleted (rule R3).
     pub fn floor(&self) -> &Clock {
         &self.floor
     }
@@ -261,7 +261,7 @@ impl State {
         self.finish_join();
     }
 
-    /// True if a value or a removal record of this replica is left.
+    /// True if a value or a tombstone of this replica is left.
     pub fn has_entries_of(&self, slot: Slot) -> bool {
         self.index.live(slot) > 0
     }
@@ -404,19 +404,19 @@ impl State {
     fn account_entry(&mut self, at: u32, cell_hash: u64, entry: &EntryRef<'_>, is_new: bool) {
         let hash = self.entry_hash(entry, cell_hash);
         let hash = if is_new { hash } else { hash.wrapping_neg() };
-        let records = usize::from(entry.value.is_none());
+        let tombstones = usize::from(entry.value.is_none());
         if is_new {
             self.latest = self.latest.max(entry.at);
             self.counts.entries += 1;
-            self.counts.removal_records += records;
+            self.counts.tombstones += tombstones;
             self.added.push((entry.dot, at));
         } else {
             self.counts.entries -= 1;
-            self.counts.removal_records -= records;
+            self.counts.tombstones -= tombstones;
             self.index.forget(entry.dot, at);
         }
         if entry.value.is_none() {
-            self.records = self.records.wrapping_add(hash);
+            self.tombstone_digest = self.tombstone_digest.wrapping_add(hash);
             _ = if is_new { self.removals.insert(entry.dot, at) } else { self.removals.remove(&entry.dot) };
         } else if is_new || !self.hooks.planted(Mutant::DigestForgetsRemoves) {
             self.fingerprint.add(self.stored[at as usize].hash, hash);

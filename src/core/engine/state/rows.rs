@@ -150,14 +150,14 @@ impl State {
     }
 
     pub(in crate::engine) fn digest_row(&self) -> Vec<u8> {
-        self.digest_row_of(self.digest(), self.records, self.counts().entries as u64)
+        self.digest_row_of(self.digest(), self.tombstone_digest, self.counts().entries as u64)
     }
 
-    pub(in crate::engine) fn digest_row_of(&self, values: u128, records: u128, entries: u64) -> Vec<u8> {
+    pub(in crate::engine) fn digest_row_of(&self, values: u128, tombstone_digest: u128, entries: u64) -> Vec<u8> {
         let mut row = Vec::with_capacity(56);
         row.extend_from_slice(&self.clock_digest().to_le_bytes());
         row.extend_from_slice(&values.to_le_bytes());
-        row.extend_from_slice(&records.to_le_bytes());
+        row.extend_from_slice(&tombstone_digest.to_le_bytes());
         row.extend_from_slice(&entries.to_le_bytes());
         row
     }

@@ -162,8 +162,8 @@ impl Checker {
         cx.flush_group();
         let mut meet = cx.state.clock().clone();
         meet.meet(&theirs.clock);
-        // If the meet does not cover both floors, one side may have deleted removal records above the meet. Without
-        // these records, this node cannot tell which shards changed.
+        // If the meet does not cover both floors, one side may have deleted tombstones above the meet. Without them,
+        // this node cannot tell which shards changed.
         let comparable = if meet.covers_all(&theirs.floor) && meet.covers_all(cx.state.floor()) {
             let touched = touched_above(&meet, cx);
             (0..SHARDS).filter(|shard| !touched.contains(*shard) && !theirs.touched.contains(*shard)).collect()

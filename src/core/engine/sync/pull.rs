@@ -4,7 +4,7 @@
 //! staged cells to the current state, and merges the clocks afterwards. If the link breaks and comes back in time, the
 //! session continues at the same chunk. Otherwise the next session can [`reuse`](super::reuse) the cells.
 //!
-//! A repair compares the states first. A catch-up compares them only if removal records may be missing. See
+//! A repair compares the states first. A catch-up compares them only if tombstones may be missing. See
 //! [`reconcile`](super::reconcile).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -225,8 +225,8 @@ impl Puller {
             let mut meet = pull.asked.clone();
             meet.meet(&clock);
             let shards = pull.aim.shards().cloned();
-            let records_above = shards.is_none().then(|| floor.clone());
-            let scope = Scope { salt: session, meet, records_above, shards };
+            let tombstones_above = shards.is_none().then(|| floor.clone());
+            let scope = Scope { salt: session, meet, tombstones_above, shards };
             pull.compared = Some((scope, BTreeSet::new()));
         }
         pull.start = Some(Start { complete, clock, heads: entries.to_vec(), floor });

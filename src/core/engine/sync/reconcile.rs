@@ -155,7 +155,7 @@ impl Puller {
         cx.links().flush_group();
         let mut repaired = Repaired::default();
         // Repair only if `scope.meet` covers the collection floors of both sides. If it does not, a missing entry may
-        // be harmless. An op may have removed the entry, and the removal record may have been deleted since.
+        // be harmless. An op may have removed the entry, and the tombstone may have been deleted since.
         if scope.meet.covers_all(cx.state.floor()) && scope.meet.covers_all(&start.floor) {
             if how == Repair::Take {
                 repaired.dropped += cx.state.strike(scope, ours, true);

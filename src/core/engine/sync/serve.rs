@@ -277,8 +277,8 @@ impl Server {
         cx.out.tally.serves += 1;
         let mut meet = cx.state.clock().clone();
         meet.meet(&theirs);
-        let records_above = repair.is_none().then(|| cx.state.floor().clone());
-        let scope = Scope { salt: session, meet, records_above, shards: repair };
+        let tombstones_above = repair.is_none().then(|| cx.state.floor().clone());
+        let scope = Scope { salt: session, meet, tombstones_above, shards: repair };
         // A comparison decides later which cells of the snapshot are sent.
         let listing = if mode == Mode::Incremental { cx.state.list_above(&theirs) } else { cx.state.list_all() };
         let comparing = (mode == Mode::Compare).then(|| Comparing::new(Items::Entries(scope)));
@@ -313,7 +313,7 @@ impl Server {
         if cx.fences.would_leak_to(theirs, &cx.state) {
             return None;
         }
-        // Rule R3: removal records below the floor may be gone, so the states must be compared.
+        // Rule R3: tombstones below the floor may be gone, so the states must be compared.
         let below = !theirs.covers_all(cx.state.floor()) && !cx.config.planted(Mutant::FloorIgnored);
         let serves_max = cx.config.limits.serves;
         let is_free = |server: &Server| server.serves.keys().filter(|other| **other != peer).count() < serves_max;

@@ -127,7 +127,7 @@ fn a_member_below_the_floor_gets_only_the_difference_and_no_removed_value_return
     for node in 0..2 {
         let clock = world.replica(node).state().clock().clone();
         world.nodes[node].replica.state.raise_floor(&clock);
-        assert_eq!(world.replica(node).state().counts().removal_records, 0);
+        assert_eq!(world.replica(node).state().counts().tombstones, 0);
     }
     world.put(2, "vms/alone", json!({"state": 1}));
     let before = world.sent_bytes;

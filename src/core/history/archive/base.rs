@@ -45,7 +45,7 @@ impl Archive {
         let (view, latest) = (self.view(snapshot.live.clone())?, snapshot.latest);
         let start = view.current_start(at);
         // Missing ops can have any stamp up to the latest one. The live state cannot tell which documents they changed,
-        // because it drops removal records.
+        // because it drops tombstones.
         let exact_from = if view.is_whole(start) { exact_from(start).min(latest) } else { latest }.max(at);
         let origin = start.filter(|_| latest > at).map(|base| base.summary.origin.clone()).unwrap_or_default();
         self.save_base(&view, snapshot, view.base_summary(at, exact_from, origin))

@@ -160,7 +160,7 @@ impl View {
         self.with_base_until(at, at)
     }
 
-    /// Like [`View::at`], but the documents keep the removal records from `since` on. Bases have no such records.
+    /// Like [`View::at`], but the documents keep the tombstones from `since` on. Bases have no tombstones.
     pub fn with_removals(&self, since: HybridTime, at: HybridTime) -> Past<'_> {
         Past { removals_since: Some(since), ..self.with_base_until(since.min(at), at) }
     }

@@ -68,7 +68,7 @@ async fn a_deletion_in_the_future_is_not_undone_and_does_not_spread() {
     drop(node);
 
     let node = start(dir.path()).await;
-    // The node collects the removal records, so that only the history knows the deletion.
+    // The node collects the tombstones, so that only the history knows the deletion.
     let is_collected = || node.data().inner.replica.read().state().document("c/gone").is_none();
     assert!(node.data().inner.wait_until(std::time::Duration::from_secs(30), is_collected).await);
     put(&node, "c/other", json!({ "v": "good" })).await;
