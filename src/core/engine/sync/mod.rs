@@ -1,4 +1,4 @@
-//! Sync: how two nodes find and send what one of them lacks.
+//! Anti-entropy: how two nodes find and send what one of them lacks. One such session is a *catch-up*.
 //!
 //! | | |
 //! |---|---|
