@@ -353,7 +353,7 @@ fn planted_bugs_of_expiry_and_manual_failover_are_found() {
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_quiet_links_are_found() {
-    for mutant in [Mutant::DoubtKept, Mutant::NeverSwept, Mutant::OldAnswersCount] {
+    for mutant in [Mutant::SuspicionKept, Mutant::NeverSwept, Mutant::OldAnswersCount] {
         check_found("quiet-links", mutant, "members");
     }
     check_found("quiet-links", Mutant::OwnerGoesOn, "vms");

@@ -222,7 +222,7 @@ mutants! {
     NatIgnored, "nat-ignored", "members behind NAT vote although three others can";
     AbstainerVotes, "abstainer-votes", "a member with `vote = off` becomes a voter";
     RegionsIgnored, "regions-ignored", "the voters are not spread over the regions";
-    DoubtKept, "doubt-kept", "a node that loses a link does not tell its peers";
+    SuspicionKept, "suspicion-kept", "a node that loses a link does not tell its peers";
     NeverSwept, "never-swept", "a node that loses a link does not probe its other links";
     OldAnswersCount, "old-answers-count", "a node counts as behind because its quiet peers answered long ago";
     ExpiredByMinority, "expired-by-minority", "a voter without a quorum lets members expire";

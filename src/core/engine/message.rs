@@ -107,7 +107,7 @@ pub enum Message<'a> {
         pulse: Pulse,
     },
     /// These members have not answered the sender's probes.
-    Doubt(BTreeSet<NodeId>),
+    Suspicion(BTreeSet<NodeId>),
     /// Asks for the metrics of the hosts that report to the receiver.
     AskHostMetrics,
     /// The sender's own metrics, or the answer to [`Message::AskHostMetrics`].
@@ -192,7 +192,7 @@ const SYNC_CANCEL: u8 = 40;
 const SYNC_PIECE: u8 = 41;
 const SYNC_SKIP: u8 = 42;
 const REACH: u8 = 60;
-const DOUBT: u8 = 61;
+const SUSPICION: u8 = 61;
 const ASK_HOST_METRICS: u8 = 62;
 const HOST_METRICS: u8 = 63;
 
@@ -227,7 +227,7 @@ impl Message<'_> {
             Some(&ARCHIVE) => "archive",
             Some(&OVERVIEW) => "overview",
             Some(&REACH) => "reach",
-            Some(&DOUBT) => "doubt",
+            Some(&SUSPICION) => "doubt",
             Some(&ASK_HOST_METRICS) => "ask host metrics",
             Some(&HOST_METRICS) => "host metrics",
             Some(&COUNT_COPIES) => "count copies",
@@ -295,8 +295,8 @@ impl Message<'_> {
                 w.u8(standing.to_byte());
                 pulse.write(&mut w);
             }
-            Message::Doubt(nodes) => {
-                w.u8(DOUBT);
+            Message::Suspicion(nodes) => {
+                w.u8(SUSPICION);
                 write_nodes(&mut w, nodes);
             }
             Message::AskHostMetrics => w.u8(ASK_HOST_METRICS),
@@ -461,7 +461,7 @@ impl Message<'_> {
                 let pulse = Pulse::read(&mut r)?;
                 Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse }
             }
-            DOUBT => Message::Doubt(read_nodes(&mut r)?),
+            SUSPICION => Message::Suspicion(read_nodes(&mut r)?),
             ASK_HOST_METRICS => Message::AskHostMetrics,
             HOST_METRICS => {
                 Message::HostMetrics { answers: r.u8()? != 0, hosts: read_all(&mut r, 34, HostMetrics::read)? }

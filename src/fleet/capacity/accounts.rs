@@ -10,8 +10,8 @@ use crate::host::{Turns, locked};
 /// this limit.
 const ACCOUNTS_MAX: usize = 4_096;
 
-/// The maximum number of entries in `Accounts::doubted`, for all workers together.
-const DOUBTED_MAX: usize = 1_024;
+/// The maximum number of entries in `Accounts::suspected`, for all workers together.
+const SUSPECTED_MAX: usize = 1_024;
 
 /// The accounts of this process, one for each worker. `T` is the time type of the host's clock.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub struct Accounts<T> {
     moving: Mutex<Vec<String>>,
     /// Pairs of a worker and a thing. This process reserved capacity for the thing, but does not know whether the
     /// reservation is used.
-    doubted: Mutex<BTreeSet<(String, String)>>,
+    suspected: Mutex<BTreeSet<(String, String)>>,
 }
 
 /// A guard that keeps the reservation of a thing, even if the reservation looks unused.
@@ -39,7 +39,7 @@ impl Drop for Moving<'_> {
 
 impl<T> Default for Accounts<T> {
     fn default() -> Self {
-        Self { all: Mutex::default(), moving: Mutex::default(), doubted: Mutex::default() }
+        Self { all: Mutex::default(), moving: Mutex::default(), suspected: Mutex::default() }
     }
 }
 
@@ -67,23 +67,23 @@ impl<T> Accounts<T> {
         locked(&self.moving).iter().any(|moving| moving == thing)
     }
 
-    /// Remembers a reservation that may be unused. It is released later if no VM uses it. If `DOUBTED_MAX` is reached,
-    /// this call does nothing, and the reservation stays until the thing is released.
-    pub fn doubt(&self, worker: &str, thing: &str) {
-        let mut doubted = locked(&self.doubted);
-        if doubted.len() < DOUBTED_MAX {
-            doubted.insert((worker.to_owned(), thing.to_owned()));
+    /// Remembers a reservation that may be unused. It is released later if no VM uses it. If `SUSPECTED_MAX` is
+    /// reached, this call does nothing, and the reservation stays until the thing is released.
+    pub fn suspect(&self, worker: &str, thing: &str) {
+        let mut suspected = locked(&self.suspected);
+        if suspected.len() < SUSPECTED_MAX {
+            suspected.insert((worker.to_owned(), thing.to_owned()));
         }
     }
 
     /// The things on a worker whose placements must be checked again.
-    pub fn doubted(&self, worker: &str) -> Vec<String> {
-        locked(&self.doubted).iter().filter(|(of, _)| of == worker).map(|(_, thing)| thing.clone()).collect()
+    pub fn suspected(&self, worker: &str) -> Vec<String> {
+        locked(&self.suspected).iter().filter(|(of, _)| of == worker).map(|(_, thing)| thing.clone()).collect()
     }
 
-    /// Removes a thing from [`Self::doubted`].
+    /// Removes a thing from [`Self::suspected`].
     pub fn trust(&self, worker: &str, thing: &str) {
-        locked(&self.doubted).remove(&(worker.to_owned(), thing.to_owned()));
+        locked(&self.suspected).remove(&(worker.to_owned(), thing.to_owned()));
     }
 
     pub(super) fn get(&self, worker: &str) -> Option<Arc<WorkerAccount<T>>> {
@@ -108,11 +108,11 @@ impl<T> Accounts<T> {
         Some(held)
     }
 
-    /// True if work waits that no change of a document announces: a doubted reservation, or a right to give back.
+    /// True if work waits that no change of a document announces: a suspected reservation, or a right to give back.
     pub fn has_work(&self) -> bool {
         let all: Vec<Arc<WorkerAccount<T>>> = locked(&self.all).values().cloned().collect();
-        let has_doubts = !locked(&self.doubted).is_empty();
-        has_doubts || all.iter().any(|held| locked(&held.account).is_idle())
+        let has_suspicions = !locked(&self.suspected).is_empty();
+        has_suspicions || all.iter().any(|held| locked(&held.account).is_idle())
     }
 
     /// The unused rights of this replica, over all workers.

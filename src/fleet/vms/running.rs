@@ -157,7 +157,7 @@ impl<H: Host> Vms<H> {
         let runs_there = matches!(error, VmError::Runs { worker: holder, .. } if holder == worker);
         if runs_there && !vm.running_on.contains(worker) {
             // Another request has started the VM on this worker, and may be using this reservation.
-            self.host.accounts().doubt(worker, &placed.thing);
+            self.host.accounts().suspect(worker, &placed.thing);
         } else if let Err(error) = Capacities::on(self.host.clone()).withdraw(worker, &placed).await {
             tracing::warn!(id, worker, %error, "cannot release the room of a VM that did not start");
         }
@@ -195,7 +195,7 @@ impl<H: Host> Vms<H> {
                 capacity.forget(&read.worker, placed).await?;
             }
         }
-        for thing in self.host.accounts().doubted(&read.worker) {
+        for thing in self.host.accounts().suspected(&read.worker) {
             let placed = capacity.own(&read.worker, &thing)?;
             if let Some(placed) = &placed
                 && !self.is_unused(placed, &read.worker).await?

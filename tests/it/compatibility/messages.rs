@@ -171,7 +171,7 @@ fn samples() -> Vec<Message<'static>> {
             pulse: Pulse { beat: Beat::Answer, cannot_write: true, votes: 300 },
         },
         Message::Overview(Overview { unwritable: [replica.node].into(), ..Overview::default() }),
-        Message::Doubt([replica.node].into()),
+        Message::Suspicion([replica.node].into()),
         Message::AskHostMetrics,
         Message::HostMetrics { answers: true, hosts: vec![host] },
         Message::Heartbeat {

@@ -7,8 +7,8 @@
 //!
 //! - Each [`PROBE_MS`], a node probes its next link, in an order of its own.
 //! - Only a probe without an answer makes a quiet link down. Any message of the peer counts as an answer.
-//! - A node that loses a link sends a [`Message::Doubt`] to its peers, unless it has heard this doubt. Each peer then
-//!   probes its own link to that member, and believes only its own probe.
+//! - A node that loses a link sends a [`Message::Suspicion`] to its peers, unless it has heard this suspicion. Each
+//!   peer then probes its own link to that member, and believes only its own probe.
 //! - A node that loses a link also *sweeps*: it probes all its links once.
 //! - A link is also probed if it was silent for [`SILENCE_MS`], or if a request on it gets no answer.
 //! - A link rests for two round trips after each probe. Otherwise the probes of an overloaded cluster would keep it so.
@@ -36,7 +36,7 @@ const ANSWER_MS: u64 = 1_100;
 const ROUND_TRIP_MS_MAX: u64 = 2_000;
 /// The least time between two sweeps, in ms.
 const SWEEP_PAUSE_MS: u64 = 2_000;
-/// The least time between two sweeps or doubts, in usual round trips. An overloaded node loses links all the time.
+/// The least time between two sweeps or suspicions, in usual round trips. An overloaded node loses links all the time.
 const PAUSE_ROUND_TRIPS: u64 = 10;
 /// No link is silent for longer, in ms. A voter would need a second for each member to come round to a link. This also
 /// keeps the mappings of a NAT.
@@ -69,8 +69,8 @@ pub struct Probing {
     usual_ms: u64,
     /// The number of rounds since a request that has no answer.
     waited_rounds: Option<u8>,
-    /// True if another node has doubted the peer since its last message.
-    is_doubted: bool,
+    /// True if another node has suspected the peer since its last message.
+    is_suspected: bool,
     /// The place of the link in an order that differs from node to node.
     pub(in crate::engine) turn: u64,
 }
@@ -100,7 +100,7 @@ impl Probing {
     }
 
     pub(super) fn on_heard(&mut self) {
-        (self.asked_ms, self.waited_rounds, self.is_doubted) = (None, None, false);
+        (self.asked_ms, self.waited_rounds, self.is_suspected) = (None, None, false);
     }
 
     pub(super) fn on_sent(&mut self, beat: Beat, now: Now) {
@@ -131,8 +131,8 @@ pub(super) struct Prober {
     is_sweep_due: bool,
     next_sweep_ms: u64,
     /// The lost members that the peers have not been told of.
-    doubts: BTreeSet<NodeId>,
-    next_doubt_ms: u64,
+    suspects: BTreeSet<NodeId>,
+    next_suspicion_ms: u64,
     /// The peers that have answered last, and the time that each took, in ms.
     pub answered: VecDeque<(NodeId, u64)>,
     /// The voter that gets the metrics of this host. `None` if this node is a voter, or reaches none.
@@ -273,16 +273,16 @@ impl Membership {
         let Some(link) = cx.peers.established(&peer) else { return };
         self.prober.is_sweep_due |= !cx.config.planted(Mutant::NeverSwept);
         // Only a voter reaches the peers of the member in other groups.
-        if (!link.probing.is_doubted || cx.electorate.votes_here()) && !cx.config.planted(Mutant::DoubtKept) {
-            self.prober.doubts.insert(peer);
+        if (!link.probing.is_suspected || cx.electorate.votes_here()) && !cx.config.planted(Mutant::SuspicionKept) {
+            self.prober.suspects.insert(peer);
         }
     }
 
     /// Returns the peers to probe at once.
-    pub fn on_doubt(&self, members: &BTreeSet<NodeId>, cx: &mut Context<'_>) -> Vec<NodeId> {
+    pub fn on_suspicion(&self, members: &BTreeSet<NodeId>, cx: &mut Context<'_>) -> Vec<NodeId> {
         let needs_probe = |member: &&NodeId| {
             cx.peers.link_mut(member).is_some_and(|Link { probing, .. }| {
-                probing.is_doubted = true;
+                probing.is_suspected = true;
                 probing.is_due |= probing.is_quiet && probing.asked_ms.is_none();
                 probing.is_due && probing.has_rested(cx.now.mono_ms())
             })
@@ -301,10 +301,10 @@ impl Membership {
     /// Tells the peers of the lost members, and closes the links that have been silent for too long.
     pub fn report_losses(&mut self, cx: &mut Context<'_>) {
         let (prober, now_ms) = (&mut self.prober, cx.now.mono_ms());
-        prober.doubts.retain(|peer| cx.peers.get(peer).is_some_and(|peer| peer.liveness == Liveness::Down));
-        let doubt = (!prober.doubts.is_empty() && now_ms >= prober.next_doubt_ms).then(|| {
-            prober.next_doubt_ms = now_ms + PAUSE_ROUND_TRIPS * prober.usual_ms();
-            Message::Doubt(std::mem::take(&mut prober.doubts))
+        prober.suspects.retain(|peer| cx.peers.get(peer).is_some_and(|peer| peer.liveness == Liveness::Down));
+        let suspicion = (!prober.suspects.is_empty() && now_ms >= prober.next_suspicion_ms).then(|| {
+            prober.next_suspicion_ms = now_ms + PAUSE_ROUND_TRIPS * prober.usual_ms();
+            Message::Suspicion(std::mem::take(&mut prober.suspects))
         });
         for (id, peer) in cx.peers.iter_mut() {
             let is_over = cx.now.mono_ms() >= peer.silent_since_ms().max(self.prober.stalled_ms) + CLOSE_MS;
@@ -313,8 +313,8 @@ impl Membership {
             let is_awaited = link.established || !link.greeted || link.wire.is_searching() || link.inquiry.is_some();
             if peer.liveness == Liveness::Down && is_over && is_awaited {
                 cx.out.push(Output::Disconnect { peer: *id, link: link.id, reason: SILENT.into() });
-            } else if let Some(doubt) = doubt.as_ref().filter(|_| peer.liveness != Liveness::Down) {
-                link.send(*id, doubt, cx.state.replica_table(), cx.out);
+            } else if let Some(suspicion) = suspicion.as_ref().filter(|_| peer.liveness != Liveness::Down) {
+                link.send(*id, suspicion, cx.state.replica_table(), cx.out);
             }
         }
     }

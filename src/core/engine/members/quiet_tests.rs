@@ -86,12 +86,12 @@ fn a_member_that_was_frozen_for_long_reports_its_side() {
 }
 
 #[test]
-fn a_doubt_alone_makes_nobody_down() {
+fn a_suspicion_alone_makes_nobody_down() {
     let mut world = TestCluster::new(8);
     world.run(10_000);
-    let (from, doubted) = (world.id(0), BTreeSet::from([world.id(2)]));
+    let (from, suspects) = (world.id(0), BTreeSet::from([world.id(2)]));
     let link = world.replica(1).peers().established(&from).unwrap().id;
-    world.input(1, crate::engine::Input::Message { peer: from, link, bytes: Message::Doubt(doubted).encode() });
+    world.input(1, crate::engine::Input::Message { peer: from, link, bytes: Message::Suspicion(suspects).encode() });
     world.run(5_000);
     assert_eq!(world.replica(1).membership().liveness(&world.id(2)), Liveness::Alive);
 }

@@ -220,9 +220,9 @@ impl Replica {
                     self.send_heartbeats(&[peer], Beat::Answer, now);
                 }
             }
-            Message::Doubt(members) => {
-                let doubted = self.membership.on_doubt(&members, &mut lend!(members, self, now));
-                self.send_heartbeats(&doubted, Beat::Probe, now);
+            Message::Suspicion(members) => {
+                let suspects = self.membership.on_suspicion(&members, &mut lend!(members, self, now));
+                self.send_heartbeats(&suspects, Beat::Probe, now);
             }
             Message::AskHostMetrics => self.membership.on_ask_host_metrics(peer, &mut lend!(members, self, now)),
             Message::HostMetrics { answers, hosts } => {

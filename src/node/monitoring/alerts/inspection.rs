@@ -78,7 +78,7 @@ pub(crate) async fn inspect_regularly(monitor: Arc<Monitor>) {
                 let found = inspect(&monitor, &mut notes).map(|it| Alerts::of(&monitor).set_findings(name, it));
                 let cost = processor_time().saturating_sub(before);
                 let until = now + (cost * QUIET_PAUSE_PER_COST).clamp(QUIET_PAUSE_MIN, PAUSE_MAX);
-                let quiet = (found == Some(false) && !notes.jobs.has_doubts()).then_some((until, activity));
+                let quiet = (found == Some(false) && !notes.jobs.has_suspicions()).then_some((until, activity));
                 *due = Due { at: Instant::now() + (cost * PAUSE_PER_COST).min(PAUSE_MAX), quiet };
             }
         });

@@ -49,7 +49,7 @@ impl Jobs {
     }
 
     /// True if [`Jobs::confirm`] has a question for a quorum.
-    pub fn has_doubts(&self) -> bool {
+    pub fn has_suspicions(&self) -> bool {
         self.lost.values().any(|is_lost| !is_lost)
     }
 
