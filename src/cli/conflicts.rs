@@ -6,7 +6,7 @@ use clap::Subcommand;
 use folkmoot_client::{Client, Document, Pages};
 use folkmoot_contract::{By, Conflict, ConflictFilter, Criterion, Page, Resolution, Resolved, Undo};
 use folkmoot_core::clock::{Millis, ReplicaId};
-use folkmoot_core::conflict::dispute::{is_dispute, statements};
+use folkmoot_core::conflict::knowledge::{is_knowledge_conflict, statements};
 use folkmoot_core::conflict::{Class, Status};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::Address;
@@ -194,7 +194,7 @@ async fn list(client: &Client, mut filter: ConflictFilter, check: bool, output: 
         let resolver = item.resolver.as_deref().unwrap_or_default();
         let by = item.policy.as_ref().map_or_else(|| resolver.to_owned(), |policy| format!("{resolver} ({policy})"));
         let value = item.value.as_ref().filter(|value| !value.is_null()).map(brief);
-        let pair = statements(&item.siblings).filter(|_| is_dispute(&item.document));
+        let pair = statements(&item.siblings).filter(|_| is_knowledge_conflict(&item.document));
         let value = pair.map(|pair| pair.map(|it| brief(it.sentence())).join(" / ")).or(value);
         let value = match (value, &item.cause) {
             (Some(value), Some(cause)) => format!("{value} ({cause})"),
@@ -282,7 +282,7 @@ fn place(conflict: &Conflict) -> &str {
 
 /// Names the value that was written, or that would be written.
 fn wrote(done: &Resolved) -> String {
-    if is_dispute(&done.conflict.document) {
+    if is_knowledge_conflict(&done.conflict.document) {
         let readers = if done.written { "readers now see" } else { "readers would see" };
         return match (&done.value, done.value.get("content")) {
             (Value::String(_), _) => format!("{readers} one new statement: {}", done.value),

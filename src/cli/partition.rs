@@ -91,9 +91,9 @@ pub async fn partition(RemoteArgs { api, command }: RemoteArgs<PartitionCommand>
 async fn resolve(client: &Client, id: &str, request: &PartitionResolution, output: Output) -> Result<(), Error> {
     let page = async |after| client.partitions().resolve(id, &PartitionResolution { after, ..request.clone() }).await;
     let mut counts = [0_u64; 4];
-    let show = |clash: ResolvedClash| {
-        counts[clash.outcome as usize] += 1;
-        output.answer(clash, clash_line)
+    let show = |conflict: ResolvedClash| {
+        counts[conflict.outcome as usize] += 1;
+        output.answer(conflict, resolved_line)
     };
     each(page, show).await?;
     let [resolved, unchanged, later, refused] = counts;
@@ -105,18 +105,18 @@ async fn resolve(client: &Client, id: &str, request: &PartitionResolution, outpu
     Ok(())
 }
 
-fn clash_line(clash: &ResolvedClash) -> String {
+fn resolved_line(conflict: &ResolvedClash) -> String {
     let text = |value: &Option<Value>| value.as_ref().map_or_else(|| "(deleted)".to_owned(), Value::to_string);
-    let (before, after) = (text(&clash.before), text(&clash.after));
-    let side = clash.side.unwrap_or_default();
-    let result = match clash.outcome {
+    let (before, after) = (text(&conflict.before), text(&conflict.after));
+    let side = conflict.side.unwrap_or_default();
+    let result = match conflict.outcome {
         ClashOutcome::Resolved if before == after => format!("keeps {after} (side {side})"),
         ClashOutcome::Resolved => format!("{before} -> {after} (side {side})"),
         ClashOutcome::Unchanged => format!("is already {before}"),
         ClashOutcome::WrittenSince => format!("stays {before}: written again after the partition, or already resolved"),
-        ClashOutcome::Refused => format!("refused: {}", clash.cause.as_deref().unwrap_or_default()),
+        ClashOutcome::Refused => format!("refused: {}", conflict.cause.as_deref().unwrap_or_default()),
     };
-    [&clash.document, clash.field.as_deref().unwrap_or("(document)"), &result].map(word).join("\t")
+    [&conflict.document, conflict.field.as_deref().unwrap_or("(document)"), &result].map(word).join("\t")
 }
 
 fn cells(partition: &PartitionSummary) -> [String; 7] {

@@ -6,7 +6,7 @@
 //! | deletion | a deleted document has the [leftovers](crate::document::leftovers) of an edit |
 //! | semantic, invariant | a rule of the schema does not hold |
 //! | contention | several documents have the same value in an exclusive field |
-//! | contradiction, duplicate, overlap | a [`dispute`] between two statements has no decision |
+//! | contradiction, duplicate, overlap | two statements of [`knowledge`] conflict, and there is no decision |
 //!
 //! The list depends only on replicated state, so nodes with equal clocks list the same conflicts under the same ids.
 //! Problems that only one node can see are not listed here: a fork, a rollback or a wrong clock raises an alert on that
@@ -23,7 +23,7 @@ use smallvec::SmallVec;
 
 use super::case::{Case, Verdict, WaitsFor};
 use super::detector::{ConflictDetector, Settlement, of_document};
-use super::dispute;
+use super::knowledge;
 use super::variables::Spent;
 use crate::document::leftovers::LostEdits;
 use crate::document::rule::{self, Severity};
@@ -59,7 +59,7 @@ pub fn within(
         if let Some(siblings) = view.siblings.get(&settlement.field)
             && is_conflict(settlement, siblings)
         {
-            found.push(dispute::describe(of_register(document, view, settlement, siblings), view));
+            found.push(knowledge::describe(of_register(document, view, settlement, siblings), view));
         }
     }
     let variables = of_document(document, &view.fields, spent);

@@ -8,8 +8,8 @@ use serde_json::{Map, Value as Json};
 use super::advisor::TrainedModel;
 use super::case::{Case, CustomResolvers, ResolverInputs, Verdict};
 use super::detect::{conflict_id, score};
-use super::dispute;
 use super::expression::Expression;
+use super::knowledge;
 use super::merge::{Rules, Strategy};
 use super::policies::{Choice, Policies};
 use super::policy::{Escalate, To};
@@ -208,7 +208,7 @@ impl ConflictDetector {
             };
         }
         self.ask(document, field, view, in_force, |case, choice, mut failed, described| {
-            let is_reopened = dispute::is_reopened(document, view);
+            let is_reopened = knowledge::is_reopened(document, view);
             let choice = choice.filter(|_| !is_reopened);
             let (resolver, described) = match choice {
                 Some(choice) => (choice.resolver, choice.prepared),

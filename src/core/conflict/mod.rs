@@ -6,8 +6,8 @@
 //!
 //! The schema or a [`policy`] sets the resolver of a register. A [`detector`] applies a schema to documents. [`detect`]
 //! derives the conflicts from the siblings and from the schema's rules. An [`advisor`] learns from people's decisions:
-//! [`decisions`] turns them into training data, and [`advice`] asks the advisor. A [`dispute`] shows two statements of
-//! knowledge as siblings.
+//! [`decisions`] turns them into training data, and [`advice`] asks the advisor. [`knowledge`] shows two statements as
+//! siblings.
 //!
 //! Everything here is a function of replicated state. No result depends on a clock, on reachable nodes or on the order
 //! of arrival. So nodes that have seen the same writes resolve conflicts in the same way.
@@ -20,10 +20,10 @@ mod cost;
 pub mod decisions;
 pub mod detect;
 pub mod detector;
-pub mod dispute;
 pub(crate) mod expression;
 mod extreme;
 mod failure;
+pub mod knowledge;
 pub mod merge;
 pub(crate) mod merging;
 pub mod policies;

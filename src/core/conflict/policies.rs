@@ -158,7 +158,7 @@ fn is_about(rule: &Rule, collection: &str, field: &str) -> bool {
         None => field == pattern,
     };
     // A rule for all collections must not discard knowledge by accident.
-    let is_general = rule.collections.is_empty() && collection != super::dispute::COLLECTION;
+    let is_general = rule.collections.is_empty() && collection != super::knowledge::DISPUTES;
     let here = is_general || rule.collections.iter().any(|name| name == collection);
     here && (rule.fields.is_empty() || rule.fields.iter().any(named))
 }

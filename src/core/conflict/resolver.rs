@@ -12,7 +12,7 @@ use super::case::{Case, Verdict, WaitsFor};
 use super::expression::Expression;
 use super::merge::Rules;
 use super::variables::{Spent, Variables};
-use super::{choosing, dispute, extreme, merging};
+use super::{choosing, extreme, knowledge, merging};
 use crate::crdt::Resolver;
 use crate::crdt::extreme::End;
 use crate::document::settings::Settings;
@@ -111,8 +111,8 @@ pub fn may_wait(resolver: Resolver, settings: &Settings) -> bool {
 /// Tries one resolver, without its fallbacks.
 pub fn resolve_with(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) -> Verdict {
     let as_values = || resolve_values(case, resolver, prepared);
-    match dispute::is_dispute(case.document) {
-        true => dispute::resolve(case, resolver, &prepared.settings, as_values),
+    match knowledge::is_knowledge_conflict(case.document) {
+        true => knowledge::resolve(case, resolver, &prepared.settings, as_values),
         false => as_values(),
     }
 }

@@ -1,7 +1,9 @@
 //! The table of the built-in collections: how the nodes treat each one, and which plain writes it takes. A *plain*
 //! write is one that a client or an embedding program composes itself. The types of the fields are in `builtin.toml`.
 
-use Property::{AdminsOnly, Bulk, Essential, Internal, NoClashes, OfCluster, OwnDecisions, OwnFields, PerNode, System};
+use Property::{
+    AdminsOnly, Bulk, Essential, Internal, OfCluster, OwnDecisions, OwnFields, PerNode, SelfReconciled, System,
+};
 use Writes::{Any, Definitions, Never, NoDeletions, OnlyDeletions};
 
 /// The collection of the API's access tokens.
@@ -56,7 +58,7 @@ pub enum Property {
     /// Each node keeps its own records here. They do not count as changes during a partition.
     PerNode,
     /// The nodes reconcile it themselves, so the resolution of a partition skips it.
-    NoClashes,
+    SelfReconciled,
     /// Only its owner may change its quorum fields, and take the locks of its documents.
     OwnDecisions,
     /// An import or a restore leaves some of its fields unchanged.
@@ -73,11 +75,11 @@ pub static ALL: [BuiltinCollection; 25] = [
     row("agents", Any, "`folkmoot agent …`", &[Bulk]),
     // A written entry would look new. The rule covers only the names that the cache itself uses.
     row("cache", OnlyDeletions, "`folkmoot cache …`", &[Bulk]),
-    row("capacity", OnlyDeletions, "`folkmoot worker capacity …`", &[NoClashes, OwnDecisions, Essential]),
-    row("conflicts", Any, "`folkmoot conflicts …`", &[AdminsOnly, OfCluster, NoClashes]),
-    row("disputes", Any, "`folkmoot conflicts …`", &[AdminsOnly, NoClashes, Bulk]),
+    row("capacity", OnlyDeletions, "`folkmoot worker capacity …`", &[SelfReconciled, OwnDecisions, Essential]),
+    row("conflicts", Any, "`folkmoot conflicts …`", &[AdminsOnly, OfCluster, SelfReconciled]),
+    row("disputes", Any, "`folkmoot conflicts …`", &[AdminsOnly, SelfReconciled, Bulk]),
     row("idempotency", Never, "a request with an idempotency key", &[System, AdminsOnly, Internal, PerNode, Essential]),
-    row("instances", OnlyDeletions, "`folkmoot service …`", &[OfCluster, NoClashes, Essential]),
+    row("instances", OnlyDeletions, "`folkmoot service …`", &[OfCluster, SelfReconciled, Essential]),
     // A deletion would make old entries of the cache valid again.
     row("invalidations", NoDeletions, "`folkmoot cache …`", &[AdminsOnly, Internal]),
     row("knowledge", Any, "`folkmoot agent knowledge …`", &[Bulk]),
@@ -87,9 +89,9 @@ pub static ALL: [BuiltinCollection; 25] = [
         "members",
         Never,
         "its own node, or `folkmoot members leave`",
-        &[System, AdminsOnly, OfCluster, PerNode, NoClashes, Essential],
+        &[System, AdminsOnly, OfCluster, PerNode, SelfReconciled, Essential],
     ),
-    row("observation_vectors", Any, "the setting `embeddings`", &[AdminsOnly, Internal, NoClashes, Bulk]),
+    row("observation_vectors", Any, "the setting `embeddings`", &[AdminsOnly, Internal, SelfReconciled, Bulk]),
     row("partitions", Any, "`folkmoot partition …`", &[AdminsOnly, OfCluster, PerNode]),
     row("policies", Definitions, "`folkmoot conflicts policy put`", &[System, AdminsOnly]),
     row("queues", Any, "`folkmoot queue set`", &[]),
@@ -98,7 +100,7 @@ pub static ALL: [BuiltinCollection; 25] = [
         "replicas",
         Never,
         "`folkmoot members replica …`",
-        &[AdminsOnly, OfCluster, NoClashes, OwnDecisions, Essential],
+        &[AdminsOnly, OfCluster, SelfReconciled, OwnDecisions, Essential],
     ),
     row("schemas", Definitions, "`folkmoot schema put`", &[System, AdminsOnly]),
     row("services", Any, "`folkmoot service …`", &[Essential]),

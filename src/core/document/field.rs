@@ -126,7 +126,7 @@ impl<'p> FieldPlan<'p> {
             return Err(self.by_ballot());
         }
         let is_shown = || used.and_then(|used| reading::read(seen, &used)).as_ref() == Some(value);
-        if intent == Intent::Update && used.is_some_and(|used| is_undisputed(seen, &used)) && is_shown() {
+        if intent == Intent::Update && used.is_some_and(|used| has_no_conflict(seen, &used)) && is_shown() {
             return Ok(());
         }
         let field = match (self.declared, used) {
@@ -366,8 +366,8 @@ impl<'p> FieldPlan<'p> {
 
     /// Like [`Plan::keep_only`]. It reads all cells only if the kinds `live` or the contested cell `register` need it.
     fn remove_other_kinds(&mut self, live: &[FieldKind], kind: FieldKind, register: Option<&State<'_>>) {
-        let has_rival = register.is_some_and(|it| it.live.iter().any(|entry| !builds_on(kind, entry)));
-        if has_rival || live.iter().any(|other| !continues_from(kind, *other, register)) {
+        let has_sibling = register.is_some_and(|it| it.live.iter().any(|entry| !builds_on(kind, entry)));
+        if has_sibling || live.iter().any(|other| !continues_from(kind, *other, register)) {
             let seen = self.cells();
             self.plan.keep_only(&seen, kind);
         }
@@ -424,7 +424,7 @@ fn restricts_writes(kind: FieldKind) -> bool {
 }
 
 /// True if writing the shown value would end no conflict. The keys of a map decide this one by one.
-fn is_undisputed(seen: &[Seen<'_>], used: &Field) -> bool {
+fn has_no_conflict(seen: &[Seen<'_>], used: &Field) -> bool {
     match used.kind {
         FieldKind::Map => false,
         FieldKind::Lww | FieldKind::Contested => register::values(seen, used.kind).len() < 2 && seen.len() == 1,

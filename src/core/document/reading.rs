@@ -109,8 +109,9 @@ pub fn read(seen: &[Seen<'_>], field: &Field) -> Option<Json> {
 pub fn siblings<'a>(seen: &[Seen<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
     let (kinds, register) = (live_kinds(seen), cell_of(seen, FieldKind::Contested));
     let has_set = kinds.iter().any(|kind| kind.is_set());
-    let has_rival = || register.is_some_and(|register| register.live.iter().any(|it| !set::builds_on(it)));
-    let mut siblings: Vec<_> = if kinds.len() > 1 && (continued(&kinds, register).is_none() || has_set && has_rival()) {
+    let has_sibling = || register.is_some_and(|register| register.live.iter().any(|it| !set::builds_on(it)));
+    let mut siblings: Vec<_> = if kinds.len() > 1 && (continued(&kinds, register).is_none() || has_set && has_sibling())
+    {
         // A set contains the lists, and a counter its last assignment. So these are no siblings of their own.
         let last = register.and_then(last_written);
         let contains =
@@ -125,7 +126,7 @@ pub fn siblings<'a>(seen: &[Seen<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
             }
         }
         siblings
-    } else if used.kind == FieldKind::Contested || register.is_some() && (!used.kind.is_set() || has_rival()) {
+    } else if used.kind == FieldKind::Contested || register.is_some() && (!used.kind.is_set() || has_sibling()) {
         let kinds = kinds.into_iter().filter(|kind| kind.is_register());
         let is_contested = |kind: &FieldKind| cell_of(seen, *kind).is_some_and(|cell| cell.live.len() > 1);
         kinds.filter(is_contested).flat_map(|kind| values_of(seen, kind, used)).collect()

@@ -19,7 +19,7 @@ const PERIODS: u64 = 60;
 /// Above this number, the half of the documents with the fewest conflicts is forgotten.
 const DOCUMENTS_MAX: usize = 4_096;
 /// The nodes write collections with these properties themselves, and expect concurrent values there.
-const OWN: [Property; 4] = [Property::System, Property::Internal, Property::PerNode, Property::NoClashes];
+const OWN: [Property; 4] = [Property::System, Property::Internal, Property::PerNode, Property::SelfReconciled];
 
 /// The documents that had conflicts in the last ten minutes.
 #[derive(Debug, Default)]

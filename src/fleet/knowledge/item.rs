@@ -1,6 +1,6 @@
 //! An item is a piece of knowledge. It is stored in the document `knowledge/<id>`.
 
-pub use folkmoot_core::conflict::dispute::CONTENT_BYTES_MAX;
+pub use folkmoot_core::conflict::knowledge::CONTENT_BYTES_MAX;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_core::conflict::dispute::Statement;
+use folkmoot_core::conflict::knowledge::Statement;
 use unicode_normalization::UnicodeNormalization;
 use unicode_normalization::char::is_combining_mark;
 use xxhash_rust::xxh3::xxh3_64;

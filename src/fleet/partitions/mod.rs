@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`account`] | combines the observations of many nodes |
 //! | `sides` | finds out which nodes were on which side |
-//! | [`clash`] | finds the places where the sides made conflicting writes |
+//! | [`conflicts`] | finds the places where the sides made conflicting writes |
 //! | [`conflict`] | describes how a conflict between the sides was resolved |
 //!
 //! Each node writes an observation when it reaches the others again ([`engine::partition`](folkmoot_core::engine::partition)).
@@ -15,8 +15,8 @@
 //! with the same data print exactly the same report.
 
 pub(crate) mod account;
-pub mod clash;
 pub(crate) mod conflict;
+pub mod conflicts;
 mod sides;
 
 pub use account::{Counted, ObservationSummary, Partition, accounts};

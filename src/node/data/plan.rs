@@ -2,7 +2,7 @@
 
 use std::cell::{LazyCell, OnceCell};
 
-use folkmoot_core::conflict::dispute::is_dispute;
+use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::document::{Address, DocumentView, Patch, PatchError, Revision, Schema, Write, path};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::vms;
@@ -84,12 +84,12 @@ impl<'a> Before<'a> {
     }
 
     /// The fields that a merge patch names, as readers see them. `None` if the caller must read the whole document: a
-    /// resolver may look at any field, and the fields of a dispute depend on each other.
+    /// resolver may look at any field, and the fields of a knowledge conflict depend on each other.
     fn named_by(&self, patch: &Patch) -> Option<DocumentView> {
         let (Source::Here(replica, name, _), Patch::Merge(Json::Object(patch))) = (&self.source, patch) else {
             return None;
         };
-        let document = replica.state().document(name).filter(|_| !is_dispute(name))?;
+        let document = replica.state().document(name).filter(|_| !is_knowledge_conflict(name))?;
         let is_named = |field: &str| self.schema.names(field).any(|name| patch.contains_key(name));
         let view = DocumentView::of_fields(document, self.schema, replica.state().replica_table(), &is_named)?;
         view.siblings.is_empty().then_some(view)

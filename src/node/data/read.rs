@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::clock::ReplicaTable;
-use folkmoot_core::conflict::dispute;
+use folkmoot_core::conflict::knowledge;
 use folkmoot_core::document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::cold::{is_cold, load};
@@ -152,7 +152,7 @@ impl Copied {
 
     /// The fields before their conflicts are resolved. `None` if the document is hidden.
     pub(crate) fn merged(&self) -> Option<DocumentView> {
-        Some(dispute::expand(&self.name, DocumentView::of(&self.document, &self.schema, &self.replica_table)?))
+        Some(knowledge::expand(&self.name, DocumentView::of(&self.document, &self.schema, &self.replica_table)?))
     }
 }
 

@@ -47,7 +47,7 @@ static FILES: &[File] = embed![
     "parts/chart.js",
     "parts/counts.js",
     "parts/diff.js",
-    "parts/dispute.js",
+    "parts/statements.js",
     "parts/fleet.js",
     "parts/listing.js",
     "parts/text.js",

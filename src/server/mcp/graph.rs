@@ -204,7 +204,7 @@ impl<'c> Change<'c> {
         }
         self.commit().await?;
         if existing == Existing::Skip {
-            self.warn_of_disputes().await;
+            self.warn_of_conflicts().await;
         }
         Ok(created.into_iter().filter_map(|name| Some(self.entities.get(name)?.as_ref()?.shown())).collect())
     }
@@ -246,7 +246,7 @@ impl<'c> Change<'c> {
             self.patch(entity_id(name), &ops, false);
         }
         self.commit().await?;
-        self.warn_of_disputes().await;
+        self.warn_of_conflicts().await;
         Ok(added)
     }
 
@@ -287,7 +287,7 @@ impl<'c> Change<'c> {
         Ok(())
     }
 
-    async fn warn_of_disputes(&self) {
+    async fn warn_of_conflicts(&self) {
         let (memory, mut check) = (&self.call.memory, Vec::new());
         for BatchWrite { id, ops, .. } in &self.writes {
             let added = ops.iter().flat_map(|ops| &ops.0).filter(|op| op.field == OBSERVATIONS);

@@ -1,7 +1,7 @@
 //! The tools for statements that may contradict each other, and for values that conflict.
 
 use folkmoot_contract::{Conflict, Conflicts, KnowledgeAdded, KnowledgeItem, KnowledgeListing, Resolution, Resolved};
-use folkmoot_core::conflict::dispute::is_dispute;
+use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::document::view::present;
 use folkmoot_fleet::knowledge::{Class, Query};
 use schemars::JsonSchema;
@@ -103,7 +103,7 @@ pub(super) async fn list_conflicts(
         let mut shown = json!({ "id": id, "document": document, "status": status });
         match rule {
             Some(rule) => shown["broken_rule"] = json!(rule),
-            None if is_dispute(&document) => {
+            None if is_knowledge_conflict(&document) => {
                 (shown["class"], shown["values"]) = (json!(field), json!(values));
                 shown["shown"] = json!(value.filter(|value| !value.is_array()).unwrap_or_else(|| "both".into()));
             }
@@ -132,7 +132,7 @@ pub(super) async fn resolve_conflict(
 ) -> ToolResult {
     let path = format!("/v1/conflicts/{}", segment(&id)?);
     let Conflict { document, .. } = call.get(&path, Value::Null).await?;
-    if !is_dispute(&document) {
+    if !is_knowledge_conflict(&document) {
         check_writable(&document)?;
     }
     let resolution = Resolution { value, resolver, by: Some("mcp".to_owned()), ..Resolution::default() };

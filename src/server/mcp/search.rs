@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_core::conflict::dispute::Statement;
+use folkmoot_core::conflict::knowledge::Statement;
 use folkmoot_fleet::knowledge::{Query, Words};
 use serde::Serialize;
 use serde_json::json;

@@ -148,7 +148,7 @@ async fn each_decision_by_hand_is_audited_and_can_be_undone() {
 }
 
 #[tokio::test]
-async fn a_policy_applies_only_if_it_names_the_disputes_and_can_be_undone() {
+async fn a_policy_applies_only_if_it_names_the_collection_and_can_be_undone() {
     let cluster = Cluster::start(2).await;
     let http = &cluster[0].http;
     put_text(http, "/v1/policies/all", "[[rules]]\nname = 'all'\nresolver = 'last_writer'").await.ok();

@@ -18,7 +18,7 @@ use crate::conflict::detect::{of_deletion, within};
 use crate::conflict::detector::Escalations;
 use crate::conflict::policy::Escalate;
 use crate::conflict::variables::{STEPS_MAX, Spent};
-use crate::conflict::{Conflict, Policy, dispute};
+use crate::conflict::{Conflict, Policy, knowledge};
 use crate::document::Document;
 use crate::document::address::collection_of;
 use crate::document::collections::Property;
@@ -55,7 +55,7 @@ impl Conflicts {
         }
         for name in changed {
             let collection = collection_of(name);
-            if collection == dispute::COLLECTION || self.reader(cx).has_strays(name) {
+            if collection == knowledge::DISPUTES || self.reader(cx).has_strays(name) {
                 due.insert(name.clone());
             }
             if !cx.schemas.is_under_rules(collection) {
@@ -332,10 +332,10 @@ impl Portion {
     }
 }
 
-/// The collections whose schemas have rules for single documents, and the disputes.
+/// The collections whose schemas have rules for single documents, and the knowledge conflicts.
 fn collections_with_rules(schemas: &Schemas) -> impl Iterator<Item = &str> {
     let detectors = schemas.detectors();
     detectors
-        .filter(|(name, detector)| detector.has_rules_within() || *name == dispute::COLLECTION)
+        .filter(|(name, detector)| detector.has_rules_within() || *name == knowledge::DISPUTES)
         .map(|(name, _)| name)
 }

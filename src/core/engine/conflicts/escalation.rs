@@ -12,7 +12,7 @@ use super::{Conflicts, Documents};
 use crate::clock::{Dot, HybridTime, NodeId};
 use crate::conflict::detector::Escalations;
 use crate::conflict::policy::To;
-use crate::conflict::{Conflict, dispute};
+use crate::conflict::{Conflict, knowledge};
 use crate::document::{Address, Sibling, Write};
 use crate::engine::Now;
 use crate::engine::arrivals::Arrivals;
@@ -65,8 +65,8 @@ impl<'a> Documents<'a> {
 
     /// The time since this node received the newest value of a conflict, in ms.
     fn waited_ms(&self, conflict: &Conflict, arrivals: &Arrivals, now: Now) -> Option<u64> {
-        if dispute::is_dispute(&conflict.document) {
-            return arrivals.age_ms(self.state.document(&conflict.document)?, dispute::PAIR, now);
+        if knowledge::is_knowledge_conflict(&conflict.document) {
+            return arrivals.age_ms(self.state.document(&conflict.document)?, knowledge::PAIR, now);
         }
         let age_ms = |sibling: &Sibling| {
             let (replica, seq) = sibling.dot.rsplit_once(':')?;

@@ -9,7 +9,7 @@ use super::across::Copying;
 use super::noted::Noted;
 use super::scans::Scans;
 use crate::conflict::detector::Settlement;
-use crate::conflict::{Conflict, Status, dispute};
+use crate::conflict::{Conflict, Status, knowledge};
 use crate::crdt::FieldKind;
 use crate::engine::outbox::Outbox;
 use crate::engine::rows::persist::{Tree, WriteBatch};
@@ -148,12 +148,12 @@ impl Conflicts {
         self.within.values().flat_map(|detection| &detection.conflicts).map(|conflict| &**conflict)
     }
 
-    /// The conflicts that name other documents: disputes, and broken rules across documents.
+    /// The conflicts that name other documents: those of knowledge, and broken rules across documents.
     pub(in crate::engine) fn with_others(&self) -> impl Iterator<Item = &Conflict> {
-        let prefix = format!("{}/", dispute::COLLECTION);
+        let prefix = format!("{}/", knowledge::DISPUTES);
         let from_prefix = self.within.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
-        let disputes = from_prefix.take_while(move |(name, _)| name.starts_with(&prefix));
-        let all = disputes.flat_map(|(_, detection)| &detection.conflicts).chain(self.across.values().flatten());
+        let of_knowledge = from_prefix.take_while(move |(name, _)| name.starts_with(&prefix));
+        let all = of_knowledge.flat_map(|(_, detection)| &detection.conflicts).chain(self.across.values().flatten());
         all.map(|conflict| &**conflict).filter(|conflict| !conflict.others.is_empty())
     }
 

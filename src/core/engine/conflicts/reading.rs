@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::Conflicts;
 use crate::conflict::detector::{InForce, Settlement, put_settled};
 use crate::conflict::variables::Spent;
-use crate::conflict::{Policies, dispute};
+use crate::conflict::{Policies, knowledge};
 use crate::document::address::collection_of;
 use crate::document::collections::Property;
 use crate::document::{Document, DocumentView, Sibling};
@@ -53,7 +53,7 @@ impl<'a> Documents<'a> {
     /// A document with merged fields, before its conflicts are resolved.
     pub fn merged(&self, name: &str, document: &Document) -> Option<DocumentView> {
         let view = DocumentView::of(document, self.schemas.of(collection_of(name)).0, self.state.replica_table())?;
-        Some(dispute::expand(name, view))
+        Some(knowledge::expand(name, view))
     }
 
     /// The cached results for a document. `None` if the document or its rules have changed since it was checked, or if

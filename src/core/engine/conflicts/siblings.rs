@@ -7,7 +7,7 @@ use smallvec::smallvec;
 
 use super::{Conflicts, Context, Documents, Finding};
 use crate::clock::Dot;
-use crate::conflict::dispute::COLLECTION as DISPUTES;
+use crate::conflict::knowledge::DISPUTES;
 use crate::crdt::collaborative::{Cells, anchors};
 use crate::crdt::{FieldKind, Live, State, Value, json, map};
 use crate::document::address::collection_of;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use folkmoot_contract::{ConflictFilter, LedgerItem, NamedPolicy, PolicyChange, PolicyPreview};
-use folkmoot_core::conflict::dispute::is_dispute;
+use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::conflict::policies::PREVIEWED;
 use folkmoot_core::conflict::{Conflict, Policy};
 use folkmoot_core::document::address::collection_of;
@@ -200,7 +200,7 @@ fn rule_of<'c>(conflict: &'c Conflict, versions: &[String]) -> Option<&'c str> {
 /// True if the conflict passes all conditions except `after`.
 fn passes(filter: &ConflictFilter, conflict: &Conflict, now_ms: u64) -> bool {
     let age_ms = || conflict.siblings.first().map_or(0, |newest| now_ms.saturating_sub(newest.at));
-    let statements = conflict.others.iter().filter(|_| is_dispute(&conflict.document));
+    let statements = conflict.others.iter().filter(|_| is_knowledge_conflict(&conflict.document));
     let mut documents = statements.chain([&conflict.document]);
     filter.status.is_none_or(|status| conflict.status == status)
         && filter.severity.is_none_or(|severity| conflict.severity == severity)

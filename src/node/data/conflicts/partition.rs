@@ -1,4 +1,4 @@
-//! Resolves all [clashes](folkmoot_fleet::partitions::clash) of a partition by one rule.
+//! Resolves all [write conflicts](folkmoot_fleet::partitions::conflicts) of a partition by one rule.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::view::print_dot;
 use folkmoot_core::document::{Address, Document, Edit, Schema, path};
 use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
-use folkmoot_fleet::partitions::clash::{Clash, Register, Split};
+use folkmoot_fleet::partitions::conflicts::{Register, Split, WriteConflict};
 use folkmoot_fleet::partitions::{Partition, PartitionConflict, partitions};
 use serde_json::Value as Json;
 
@@ -20,11 +20,11 @@ use super::{Resolution, ResolveError};
 use crate::data::DataNode;
 use crate::runtime::shared::block_in_place;
 
-/// A page ends with the document that reaches this number of clashes, or this stored size.
+/// A page ends with the document that reaches this number of conflicts, or this stored size.
 const PAGE_LEN: usize = 256;
 const PAGE_BYTES: usize = 4 << 20;
 
-/// After `Write`, some clashes may be resolved. After any other error, nothing was written.
+/// After `Write`, some conflicts may be resolved. After any other error, nothing was written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PartitionError {
@@ -51,14 +51,14 @@ pub enum PartitionError {
     Write(#[from] WriteError),
 }
 
-/// A clash, with its document as it was at the end of the partition.
+/// A conflict, with its document as it was at the end of the partition.
 struct Found {
     address: Address,
     document: Document,
     schema: Arc<Schema>,
     /// The fields without history.
     omitted: Vec<String>,
-    clash: Clash,
+    conflict: WriteConflict,
 }
 
 enum Action {
@@ -109,12 +109,12 @@ impl Partitions {
         let side = kept_side(&partition, &request.keep)?;
         let selection = Selection { after: request.after.clone(), ..Selection::prefix("") };
         let view = self.node.history().view(&selection, HybridTime::from_ms(partition.from_ms)).await?;
-        let Page { items: mut found, next } = block_in_place(|| self.find_clashes(&partition, &view, &selection))?;
+        let Page { items: mut found, next } = block_in_place(|| self.find_conflicts(&partition, &view, &selection))?;
         let late = self.late_conflicts(&partition);
         found.retain(|found| !late.iter().any(|late| found.is_about(late)));
         let mut items = Vec::new();
         for found in found {
-            let (mut item, action) = block_in_place(|| self.plan_clash(&found, side));
+            let (mut item, action) = block_in_place(|| self.plan_resolution(&found, side));
             if let Some(action) = action.filter(|_| !request.dry_run)
                 && let Some(cause) = self.carry_out(action, request.by.as_deref().unwrap_or("api")).await?
             {
@@ -130,7 +130,12 @@ impl Partitions {
         Ok(Page { items, next })
     }
 
-    fn find_clashes(&self, of: &Partition, view: &View, selection: &Selection) -> Result<Page<Found>, PartitionError> {
+    fn find_conflicts(
+        &self,
+        of: &Partition,
+        view: &View,
+        selection: &Selection,
+    ) -> Result<Page<Found>, PartitionError> {
         let since = HybridTime::from_ms(of.from_ms);
         let at =
             |time| Some(view.with_removals(since, time)).filter(Past::is_complete).ok_or(PartitionError::Incomplete);
@@ -138,24 +143,25 @@ impl Partitions {
         let (mut items, mut bytes) = (Vec::new(), 0);
         for read in past.documents(selection) {
             let (name, document) = read?;
-            let is_wanted =
-                |address: &Address| !Property::NoClashes.holds_for(address.collection()) && split.touches(&document);
+            let is_wanted = |address: &Address| {
+                !Property::SelfReconciled.holds_for(address.collection()) && split.touches(&document)
+            };
             let Some(address) = Address::parse(&name).ok().filter(is_wanted) else { continue };
             let schema = self.node.inner.replica.read().schemas().of(address.collection()).0.clone();
-            let clashes = split.clashes(&document, &schema, |time| {
+            let conflicts = split.conflicts(&document, &schema, |time| {
                 let read = at(time)?.documents(&Selection::document(&name)).next().transpose()?;
                 let mut earlier = read.map(|(_, document)| document).unwrap_or_default();
                 past.drop_replaced_shares(&name, &mut earlier)?;
                 bytes += earlier.bytes();
                 Ok::<_, PartitionError>(earlier)
             })?;
-            bytes += if clashes.is_empty() { 0 } else { document.bytes() };
+            bytes += if conflicts.is_empty() { 0 } else { document.bytes() };
             let is_omitted = |name: &str| past.omits(address.collection(), name);
-            for clash in clashes {
+            for conflict in conflicts {
                 let omitted = schema.fields.keys().filter(|field| schema.names(field).any(is_omitted));
                 let omitted = omitted.map(ToString::to_string).collect();
                 let (address, schema) = (address.clone(), schema.clone());
-                items.push(Found { address, document: document.clone(), schema, omitted, clash });
+                items.push(Found { address, document: document.clone(), schema, omitted, conflict });
             }
             if items.len() >= PAGE_LEN || bytes >= PAGE_BYTES {
                 return Ok(Page { items, next: Some(name) });
@@ -165,7 +171,7 @@ impl Partitions {
     }
 
     /// Refuses a conflict of the report if one of its values is stamped after the partition. The state at the end of
-    /// the partition lacks this value, so that state does not show the clash.
+    /// the partition lacks this value, so that state does not show the conflict.
     fn late_conflicts(&self, of: &Partition) -> Vec<ResolvedClash> {
         let (replica, end) = (self.node.inner.replica.read(), HybridTime::end_of_ms(of.until_ms));
         let refusal = |reported: &PartitionConflict| {
@@ -191,9 +197,9 @@ impl Partitions {
         of.conflicts.iter().filter_map(refusal).collect()
     }
 
-    /// Compares a clash with the present document. The action fails if the document changes before it runs.
-    fn plan_clash(&self, found: &Found, side: Option<usize>) -> (ResolvedClash, Option<Action>) {
-        let (name, Clash { register, writes }) = (found.address.as_str(), &found.clash);
+    /// Compares a conflict with the present document. The action fails if the document changes before it runs.
+    fn plan_resolution(&self, found: &Found, side: Option<usize>) -> (ResolvedClash, Option<Action>) {
+        let (name, WriteConflict { register, writes }) = (found.address.as_str(), &found.conflict);
         let field = register.as_ref().map(Register::name);
         let kept = writes.iter().find(|write| side.is_none_or(|side| write.side == side));
         let replica = self.node.inner.replica.read();
@@ -214,16 +220,16 @@ impl Partitions {
         };
         let (outcome, cause) = found.outcome(&present, before.as_ref(), kept.map(|_| after.as_ref()));
         let action = (outcome == ClashOutcome::Resolved).then(|| match listed.zip(dot).filter(|_| after.is_some()) {
-            Some((conflict, dot)) => Action::Resolve(conflict.id.clone(), Resolution::Choose(dot)),
+            Some((listed, dot)) => Action::Resolve(listed.id.clone(), Resolution::Choose(dot)),
             None => Action::Write(self.overrule(found, after.clone(), etag)),
         });
         let (document, side, cause) = (name.to_owned(), kept.map(|kept| kept.side + 1), cause.map(str::to_owned));
         (ResolvedClash { document, field, outcome, side, before, after, cause }, action)
     }
 
-    /// Builds the write for a clash that is not in the list of conflicts. `etag` is `None` for a deleted document.
+    /// Builds the write for a conflict that the node does not list. `etag` is `None` for a deleted document.
     fn overrule(&self, found: &Found, value: Option<Json>, etag: Option<String>) -> DocumentWrite {
-        let body = match (found.clash.register.clone(), value) {
+        let body = match (found.conflict.register.clone(), value) {
             (None, Some(Json::Object(fields))) => WriteBody::Restore(fields),
             (None, _) => WriteBody::Delete,
             (Some(Register { field, key }), Some(value)) => {
@@ -233,7 +239,7 @@ impl Partitions {
             (Some(Register { field, key: None }), None) => WriteBody::Edits(vec![Edit::Unset { field }]),
         };
         let (create_only, if_match) = (etag.is_none(), etag.map(|tag| IfMatch::Tags(vec![tag])));
-        let missing = if found.clash.register.is_none() { Missing::Create } else { Missing::Refuse };
+        let missing = if found.conflict.register.is_none() { Missing::Create } else { Missing::Refuse };
         DocumentWrite { address: found.address.clone(), body, if_match, create_only, missing, diff: false }
     }
 
@@ -260,7 +266,7 @@ impl Partitions {
 
 impl Found {
     fn is_about(&self, other: &ResolvedClash) -> bool {
-        self.address.as_str() == other.document && self.clash.register.as_ref().map(Register::name) == other.field
+        self.address.as_str() == other.document && self.conflict.register.as_ref().map(Register::name) == other.field
     }
 
     /// Decides what to do, and gives the cause of a refusal. `kept` is `None` if the rule selects no write.
@@ -271,7 +277,7 @@ impl Found {
         kept: Option<Option<&Json>>,
     ) -> (ClashOutcome, Option<&'static str>) {
         let refused = |cause| (ClashOutcome::Refused, Some(cause));
-        let is_whole = self.clash.register.is_none();
+        let is_whole = self.conflict.register.is_none();
         // Readers see the only value of an `mv` register as a list.
         let is_shown = |kept: Option<&Json>| shown == kept || shown == kept.map(|it| vec![it.clone()].into()).as_ref();
         if self.dots(present) != self.dots(&self.document) {
@@ -281,7 +287,7 @@ impl Found {
             );
         }
         let Some(kept) = kept else { return refused("only other sides wrote here: keep one of them, or `newest`") };
-        let mut values = self.clash.writes.iter().filter_map(|write| write.value.as_ref());
+        let mut values = self.conflict.writes.iter().filter_map(|write| write.value.as_ref());
         let mut kinds = self.document.cells().filter_map(|cell| Some(Register::of(&cell)?.1));
         if is_shown(kept) && (is_whole || values.all(|value| Some(value) == kept)) {
             (ClashOutcome::Unchanged, None)
@@ -296,7 +302,7 @@ impl Found {
 
     /// The dots of the values that a resolution would replace in `document`.
     fn dots(&self, document: &Document) -> Vec<Dot> {
-        let counts = |of: Register| match &self.clash.register {
+        let counts = |of: Register| match &self.conflict.register {
             Some(register) => of.field == register.field && (register.key.is_none() || of.key == register.key),
             None => !self.omitted.contains(&of.field),
         };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use folkmoot_core::conflict::case::ResolverInputs;
 use folkmoot_core::conflict::detector::InForce;
-use folkmoot_core::conflict::dispute::{self, is_dispute};
+use folkmoot_core::conflict::knowledge::{self, is_knowledge_conflict};
 use folkmoot_core::conflict::merge::SIDES_MAX;
 use folkmoot_core::conflict::resolver::{Prepared, resolve_with};
 use folkmoot_core::conflict::{Case, Class, Conflict, ConflictDetector, Verdict};
@@ -89,8 +89,8 @@ impl Conflicts {
             })
         };
         let (conflict, value, etag, contested) = found.ok_or_else(|| missing_conflict(&self.node, id))??;
-        if is_dispute(&conflict.document) {
-            dispute::Decision::of(&value, &conflict.siblings).map_err(ResolveError::NoStatement)?;
+        if is_knowledge_conflict(&conflict.document) {
+            knowledge::Decision::of(&value, &conflict.siblings).map_err(ResolveError::NoStatement)?;
         }
         if dry_run {
             return Ok(Resolved { conflict, value, receipt: None });
@@ -138,7 +138,11 @@ impl Conflicts {
         };
         let values = decision.siblings.iter().map(|sibling| sibling.value.clone()).collect();
         let (document, field) = (decision.document.clone(), decision.field.clone());
-        let change = if is_dispute(&document) { Change::Set(dispute::reopening(id)) } else { Change::Siblings(values) };
+        let change = if is_knowledge_conflict(&document) {
+            Change::Set(knowledge::reopening(id))
+        } else {
+            Change::Siblings(values)
+        };
         let open = self.edit(&document, &field, change, etag)?;
         let mut reopened = decision.fields;
         reopened.insert("status".into(), "reopened".into());
@@ -343,8 +347,8 @@ fn restored(
     shown: Option<&Json>,
     dot: Option<&str>,
 ) -> Result<(Option<String>, Json), ResolveError> {
-    if is_dispute(document) && dot.is_none() {
-        return Ok((None, dispute::reopening(id)));
+    if is_knowledge_conflict(document) && dot.is_none() {
+        return Ok((None, knowledge::reopening(id)));
     }
     lost(siblings, shown, dot).map(|it| (Some(it.dot.clone()), it.value.clone()))
 }

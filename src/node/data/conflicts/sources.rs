@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::conflict::Conflict;
-use folkmoot_core::conflict::dispute::is_dispute;
+use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::engine::Replica;
 use parking_lot::Mutex;
@@ -17,7 +17,8 @@ pub(crate) struct OverConflicts(Mutex<BTreeMap<String, String>>);
 
 impl OverConflicts {
     pub fn sources(&self, replica: &Replica, conflict: &Conflict) -> DataSources {
-        if let Some((first, rest)) = conflict.others.split_first().filter(|_| is_dispute(&conflict.document)) {
+        if let Some((first, rest)) = conflict.others.split_first().filter(|_| is_knowledge_conflict(&conflict.document))
+        {
             let over = rest.first().map(|other| collection_of(other)).filter(|other| *other != collection_of(first));
             return DataSources { document: first.clone(), over: over.map(str::to_owned) };
         }

@@ -10,7 +10,7 @@ use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Writes;
 use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit, Schema, path};
 use folkmoot_core::history::archive::Selection;
-use folkmoot_fleet::partitions::clash::Register;
+use folkmoot_fleet::partitions::conflicts::Register;
 use serde_json::{Map, Value as Json};
 use tokio::runtime::Handle;
 

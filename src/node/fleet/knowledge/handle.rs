@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use folkmoot_contract::{KnowledgeIndex, NearestQuery, Scope};
-use folkmoot_core::conflict::dispute::Statement;
+use folkmoot_core::conflict::knowledge::Statement;
 use folkmoot_core::document::{Address, AddressError};
 use folkmoot_fleet::knowledge::{Finding, Invalid, Item, Options};
 use folkmoot_fleet::messages::{MessageError, OutgoingMessage, Recipient};
 use folkmoot_fleet::{Host, broken_as_write_error};
 use serde_json::Value as Json;
 
-use super::disputes::Dispute;
+use super::conflicts::KnowledgeConflict;
 use super::state::{Known, State, with_state};
 use super::statement::{COLLECTION, origins, read};
 use super::upkeep::check;
@@ -198,7 +198,7 @@ pub async fn added_knowledge(
                 None => findings,
             };
             // A policy may have superseded the other statement before this check.
-            let others = state.disputes.of(&name).flat_map(|(_, dispute)| &dispute.pair);
+            let others = state.conflicts.of(&name).flat_map(|(_, conflict)| &conflict.pair);
             let missed = others.filter(|it| it.name() != name && findings.iter().all(|found| found.id != it.name()));
             let missed: Vec<Finding> = missed.filter_map(|it| state.index.compare(&name, it.name())).collect();
             describe(knowledge, state, &name, [findings, missed].concat())
@@ -211,9 +211,9 @@ pub async fn added_knowledge(
 fn describe(knowledge: &Knowledge, state: &State, name: &str, findings: Vec<Finding>) -> Vec<Finding> {
     let describe = |finding: Finding| {
         let other = state.statement(&finding.id).filter(|other| knowledge.may_read(other))?;
-        let dispute = state.statement(name).map(|own| Dispute::name_of([own, other]));
+        let pair_name = state.statement(name).map(|own| KnowledgeConflict::name_of([own, other]));
         let conflict =
-            dispute.and_then(|it| Some(knowledge.node.inner.replica.read().conflicts().of(&it).first()?.id.clone()));
+            pair_name.and_then(|it| Some(knowledge.node.inner.replica.read().conflicts().of(&it).first()?.id.clone()));
         let (id, document, source) = (other.id.clone(), other.document.clone(), other.sources.join(", "));
         Some(Finding { id, document, source, conflict, ..finding })
     };

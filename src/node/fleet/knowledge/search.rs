@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use folkmoot_contract::{KnowledgeFilter, KnowledgeListing, MemoryQuestion, MemoryReview};
-use folkmoot_core::conflict::dispute::Statement;
+use folkmoot_core::conflict::knowledge::Statement;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::schema::EMBEDDING_FIELDS;
 use folkmoot_fleet::knowledge::{Query, Words};
@@ -73,7 +73,7 @@ impl Knowledge {
             let similar = near(state, vector, is_wanted).into_iter().filter_map(|(_, it)| it.entity.clone()).collect();
             let mut review = MemoryReview { similar, ..MemoryReview::default() };
             let names: Vec<&String> = match question.check.is_empty() {
-                true => state.disputes.by_statement.keys().collect(),
+                true => state.conflicts.by_statement.keys().collect(),
                 false => question.check.iter().collect(),
             };
             for name in names.into_iter().filter(|name| name.starts_with(&prefix)) {
@@ -94,7 +94,7 @@ impl Knowledge {
             return BTreeSet::new();
         }
         with_state(self, |caller, state| {
-            let disputed = state.disputes.by_statement.keys();
+            let disputed = state.conflicts.by_statement.keys();
             disputed.filter(|name| state.successor_for(caller, name).is_some()).cloned().collect()
         })
         .await

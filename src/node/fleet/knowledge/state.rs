@@ -1,4 +1,4 @@
-//! A copy of the statements and disputes, with the index. Each use first takes in the changed documents. So a read
+//! A copy of the statements and conflicts, with the index. Each use first takes in the changed documents. So a read
 //! sees all earlier writes, and no plain write waits for the index.
 
 use std::cmp::Reverse;
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use folkmoot_core::conflict::dispute::{self, Statement};
+use folkmoot_core::conflict::knowledge::{self, Statement};
 use folkmoot_core::document::address::collection_of;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
@@ -15,7 +15,7 @@ use folkmoot_fleet::vector::Embedding;
 use parking_lot::Mutex;
 
 use super::Knowledge;
-use super::disputes::{Dispute, Disputes};
+use super::conflicts::{KnowledgeConflict, KnowledgeConflicts};
 use super::schedule::{RETRY, Schedule, turn_delay};
 use super::statement::{COLLECTION, ENTITIES, OBSERVATIONS, Origin, indexed, is_entity, origins, read, statements_in};
 use super::vectors::{self, EMBEDDINGS, Vector};
@@ -41,7 +41,7 @@ pub(crate) struct Known {
     /// The number and the size of the indexed statements. Alerts read them without waiting for `state`.
     size: Mutex<(usize, usize)>,
     pub(super) embedder: Option<Embedder>,
-    /// The statements to compare, and the disputes and vectors to inspect.
+    /// The statements to compare, and the conflicts and vectors to inspect.
     pub(super) checks: Schedule,
     /// The texts that lack a vector.
     pub(super) vectors: Schedule,
@@ -70,7 +70,7 @@ impl Known {
 pub(super) struct State {
     /// All statements by name, also those that do not fit into the index.
     pub statements: BTreeMap<String, (Statement, Origin, Words)>,
-    pub disputes: Disputes,
+    pub conflicts: KnowledgeConflicts,
     pub index: Index,
     bytes: usize,
     /// The position in the ring of changes. `None` until all documents were read.
@@ -84,7 +84,7 @@ pub(super) async fn with_state<T: Send + 'static>(
 ) -> T {
     let (knowledge, mut state) = (knowledge.clone(), knowledge.known.state.clone().lock_owned().await);
     run_blocking(move || {
-        // The first pass can read a dispute that names a statement from after its position.
+        // The first pass can read a conflict that names a statement from after its position.
         state.refresh(&knowledge);
         state.refresh(&knowledge);
         work(&knowledge, &state)
@@ -98,7 +98,7 @@ pub(super) fn follower(knowledge: &Knowledge) -> &Follower {
 }
 
 fn is_followed(name: &str) -> bool {
-    matches!(collection_of(name), COLLECTION | EMBEDDINGS | dispute::COLLECTION) || is_entity(name)
+    matches!(collection_of(name), COLLECTION | EMBEDDINGS | knowledge::DISPUTES) || is_entity(name)
 }
 
 impl State {
@@ -119,25 +119,25 @@ impl State {
 
     /// The statement that supersedes this one. It always exists, so a deletion of the winner brings the loser back.
     pub fn successor(&self, name: &str) -> Option<&Statement> {
-        self.successor_in(self.disputes.against(name), name)
+        self.successor_in(self.conflicts.against(name), name)
     }
 
-    /// Like [`State::successor`], but counts only the disputes that the caller may see.
+    /// Like [`State::successor`], but counts only the conflicts that the caller may see.
     pub fn successor_for(&self, caller: &Knowledge, name: &str) -> Option<&Statement> {
-        self.successor_in(self.disputes.against(name).filter(|dispute| dispute.is_visible_to(caller)), name)
+        self.successor_in(self.conflicts.against(name).filter(|conflict| conflict.is_visible_to(caller)), name)
     }
 
     fn successor_in<'a>(
         &'a self,
-        mut disputes: impl Iterator<Item = &'a Dispute>,
+        mut conflicts: impl Iterator<Item = &'a KnowledgeConflict>,
         name: &str,
     ) -> Option<&'a Statement> {
-        disputes.find_map(|dispute| {
-            if self.withdrawn(dispute).any(|it| it == name) {
-                return self.statement(dispute.pair[0].name());
+        conflicts.find_map(|conflict| {
+            if self.withdrawn(conflict).any(|it| it == name) {
+                return self.statement(conflict.pair[0].name());
             }
-            let next = dispute.successor_of(name).filter(|next| !self.disputes.is_in_cycle(name, next))?;
-            let mut involved = dispute.pair.iter().filter(|it| [name, next].contains(&it.name()));
+            let next = conflict.successor_of(name).filter(|next| !self.conflicts.is_in_cycle(name, next))?;
+            let mut involved = conflict.pair.iter().filter(|it| [name, next].contains(&it.name()));
             self.statement(next).filter(|_| involved.all(|it| self.has(it)))
         })
     }
@@ -152,19 +152,20 @@ impl State {
     }
 
     /// The replacements whose decision no longer holds. If one of the pair is gone, they stay: they have its text.
-    pub fn withdrawn<'a>(&'a self, dispute: &'a Dispute) -> impl Iterator<Item = &'a String> {
+    pub fn withdrawn<'a>(&'a self, conflict: &'a KnowledgeConflict) -> impl Iterator<Item = &'a String> {
         let is_needless = move |name: &&String| {
-            Some(*name) != dispute.successor.as_ref()
-                // The pair may have lost against this very replacement, in another dispute.
-                && dispute.pair.iter().all(|it| self.has(it) && !self.disputes.leads_to(it.name(), name))
+            Some(*name) != conflict.successor.as_ref()
+                // The pair may have lost against this very replacement, in another conflict.
+                && conflict.pair.iter().all(|it| self.has(it) && !self.conflicts.leads_to(it.name(), name))
         };
-        dispute.replacements.iter().filter(is_needless)
+        conflict.replacements.iter().filter(is_needless)
     }
 
     /// The ids of the statement's conflicts that wait for a decision.
     pub fn open_conflicts(&self, knowledge: &Knowledge, name: &str) -> Vec<String> {
-        let matters =
-            |dispute: &Dispute| dispute.pair.iter().all(|it| self.has(it) && self.is_current_for(knowledge, it.name()));
+        let matters = |conflict: &KnowledgeConflict| {
+            conflict.pair.iter().all(|it| self.has(it) && self.is_current_for(knowledge, it.name()))
+        };
         let open = |(name, _): (&String, _)| {
             knowledge
                 .node
@@ -177,7 +178,7 @@ impl State {
                 .find(|it| it.status.waits())
                 .map(|it| it.id.clone())
         };
-        self.disputes.of(name).filter(|(_, it)| matters(it)).filter_map(open).take(SHOWN_MAX).collect()
+        self.conflicts.of(name).filter(|(_, it)| matters(it)).filter_map(open).take(SHOWN_MAX).collect()
     }
 
     /// Compares an item with the current statements. The ids of the item and of the findings are names.
@@ -197,7 +198,7 @@ impl State {
         let (known, mut due) = (&knowledge.known, BTreeSet::new());
         for name in changed.unwrap_or_else(|| self.all_documents(knowledge)) {
             match collection_of(&name) {
-                dispute::COLLECTION => self.load_dispute(knowledge, &name, &mut due),
+                knowledge::DISPUTES => self.load_conflict(knowledge, &name, &mut due),
                 EMBEDDINGS => self.load_vector(knowledge, &name, &mut due),
                 _ => self.load_statements(knowledge, &name, &mut due),
             }
@@ -208,7 +209,7 @@ impl State {
         due.sort_by_cached_key(|name| self.statements.get(name).map(|(_, (at_ms, _), _)| Reverse(*at_ms)));
         for name in due {
             known.checks.add(&name, delay);
-            self.disputes.of(&name).for_each(|(dispute, _)| known.checks.add(dispute, delay));
+            self.conflicts.of(&name).for_each(|(conflict, _)| known.checks.add(conflict, delay));
             if is_start && self.statements.contains_key(&name) {
                 delay += RECHECK_EVERY;
             }
@@ -217,7 +218,7 @@ impl State {
 
     /// Includes the documents that were deleted unnoticed.
     fn all_documents(&self, knowledge: &Knowledge) -> BTreeSet<Arc<str>> {
-        let known = self.statements.values().map(|(it, ..)| &it.document).chain(self.disputes.by_name.keys());
+        let known = self.statements.values().map(|(it, ..)| &it.document).chain(self.conflicts.by_name.keys());
         let mut names: Vec<Arc<str>> = known.map(|name| name.as_str().into()).collect();
         let followed = |(collection, _): (&str, usize)| {
             [format!("{collection}/"), format!("{collection}/{ENTITIES}")].into_iter().find(|it| is_followed(it))
@@ -227,21 +228,21 @@ impl State {
         names.into_iter().collect()
     }
 
-    fn load_dispute(&mut self, knowledge: &Knowledge, name: &str, due: &mut BTreeSet<String>) {
-        let new = read(&knowledge.node, name).and_then(|shown| Dispute::of(name, shown));
-        if new.as_ref() == self.disputes.by_name.get(name) {
+    fn load_conflict(&mut self, knowledge: &Knowledge, name: &str, due: &mut BTreeSet<String>) {
+        let new = read(&knowledge.node, name).and_then(|shown| KnowledgeConflict::of(name, shown));
+        if new.as_ref() == self.conflicts.by_name.get(name) {
             return;
         }
-        let old = self.disputes.remove(name);
+        let old = self.conflicts.remove(name);
         if old.iter().chain(&new).any(|it| it.successor.is_some()) {
-            due.extend(old.iter().chain(&new).flat_map(Dispute::names).map(str::to_owned));
+            due.extend(old.iter().chain(&new).flat_map(KnowledgeConflict::names).map(str::to_owned));
         } else if let Some(old) = &old {
-            // The pair may have room for more disputes now. Its other disputes are not affected.
+            // The pair may have room for more conflicts now. Its other conflicts are not affected.
             old.names().for_each(|it| knowledge.known.checks.add(it, turn_delay(&knowledge.node) + RETRY));
         }
         due.insert(name.to_owned());
         if let Some(new) = new {
-            self.disputes.insert(name, new);
+            self.conflicts.insert(name, new);
         }
     }
 

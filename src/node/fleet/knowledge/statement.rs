@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_core::clock::ReplicaId;
-use folkmoot_core::conflict::dispute::Statement;
+use folkmoot_core::conflict::knowledge::Statement;
 use folkmoot_core::crdt::map::decode_key;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, CellKey, Edit, collections};
@@ -123,8 +123,8 @@ pub(super) fn hash(value: &Json) -> String {
 }
 
 /// The name of the statement that replaces a pair. Nodes that write it at the same time write the same statement.
-pub(super) fn replacement_name(dispute: &str, pair: &[Statement; 2], text: &str) -> String {
-    format!("{}{}", replacement_prefix(pair), hash(&json!([dispute, text])))
+pub(super) fn replacement_name(conflict: &str, pair: &[Statement; 2], text: &str) -> String {
+    format!("{}{}", replacement_prefix(pair), hash(&json!([conflict, text])))
 }
 
 /// Two observations are replaced by an observation, and any other pair by an item.

@@ -1,4 +1,4 @@
-//! Makes the disputes follow the statements, and the replacements follow the decisions.
+//! Makes the conflicts follow the statements, and the replacements follow the decisions.
 //!
 //! Each check compares the state with what it should be, and writes the difference. So any member can repeat it.
 
@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_core::conflict::Conflict;
-use folkmoot_core::conflict::dispute::{self, PAIR, Pair, Statement, is_dispute, statements};
+use folkmoot_core::conflict::knowledge::{self, PAIR, Pair, Statement, is_knowledge_conflict, statements};
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, Edit, Sibling};
 use folkmoot_fleet::knowledge::{Class, Finding, Options};
 use serde_json::{Value as Json, json};
 
 use super::Knowledge;
-use super::disputes::{Dispute, REPLACEMENTS};
+use super::conflicts::{KnowledgeConflict, REPLACEMENTS};
 use super::schedule::{COLLECT_EVERY, RETRY, is_up_to_date, until_ready};
 use super::state::{State, follower, with_state};
 use super::statement::{remove, replacement_name, write_replacement};
@@ -27,7 +27,7 @@ use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody}
 const CONTRADICTIONS_MAX: usize = 4;
 /// The same limit for duplicates, and for overlaps.
 const REPEATS_MAX: usize = 2;
-/// A decision without its statements stays this long after its dispute arrived. An import writes the disputes first.
+/// A decision without its statements stays this long after its conflict arrived. An import writes the conflicts first.
 const GRACE: Duration = Duration::from_secs(600);
 
 /// Runs until the node stops.
@@ -57,7 +57,7 @@ async fn check_when_due(knowledge: &Knowledge) {
     }
 }
 
-/// Checks a statement, a dispute or a vector. For a statement, it returns the findings.
+/// Checks a statement, a conflict or a vector. For a statement, it returns the findings.
 pub(super) async fn check(knowledge: &Knowledge, name: &str) -> Vec<Finding> {
     let (known, owned) = (&knowledge.known, name.to_owned());
     let _checking = known.checking.lock().await;
@@ -78,17 +78,17 @@ pub(super) async fn check(knowledge: &Knowledge, name: &str) -> Vec<Finding> {
 
 /// The writes that go with a decision, if it replaces two statements by a text.
 pub(crate) fn replacement_writes(conflict: &Conflict, value: &Json) -> Vec<DocumentWrite> {
-    let pair = statements(&conflict.siblings).filter(|_| is_dispute(&conflict.document));
+    let pair = statements(&conflict.siblings).filter(|_| is_knowledge_conflict(&conflict.document));
     pair.and_then(|pair| replace(&conflict.document, &pair, value.as_str()?)).unwrap_or_default()
 }
 
 fn plan(knowledge: &Knowledge, state: &State, name: &str) -> (Vec<Finding>, Vec<DocumentWrite>) {
     let mut findings = Vec::new();
     let writes = match collection_of(name) {
-        dispute::COLLECTION => state.disputes.by_name.get(name).and_then(|dispute| {
-            let mut writes = plan_dispute(knowledge, state, name, dispute)?;
-            // The first write is that of the dispute. A person may decide it meanwhile.
-            writes.first_mut()?.if_match = Some(IfMatch::Tags(vec![dispute.etag.clone()]));
+        knowledge::DISPUTES => state.conflicts.by_name.get(name).and_then(|conflict| {
+            let mut writes = plan_conflict(knowledge, state, name, conflict)?;
+            // The first write is that of the conflict. A person may decide it meanwhile.
+            writes.first_mut()?.if_match = Some(IfMatch::Tags(vec![conflict.etag.clone()]));
             Some(writes)
         }),
         EMBEDDINGS => {
@@ -105,13 +105,13 @@ fn plan(knowledge: &Knowledge, state: &State, name: &str) -> (Vec<Finding>, Vec<
 
 fn plan_pairs(state: &State, name: &str, findings: &[Finding]) -> Vec<DocumentWrite> {
     let mut counts = BTreeMap::<&str, usize>::new();
-    for (_, dispute) in state.disputes.of(name).filter(|(_, it)| !it.is_decided && are_current(state, it)) {
-        *counts.entry(&dispute.class).or_default() += 1;
+    for (_, conflict) in state.conflicts.of(name).filter(|(_, it)| !it.is_decided && are_current(state, it)) {
+        *counts.entry(&conflict.class).or_default() += 1;
     }
     let plan = |finding: &Finding| {
         let (one, other) = (state.statement(name)?, state.statement(&finding.id)?);
-        let (dispute, class) = (Dispute::name_of([one, other]), finding.class.name());
-        if let Some(old) = state.disputes.by_name.get(&dispute) {
+        let (conflict, class) = (KnowledgeConflict::name_of([one, other]), finding.class.name());
+        if let Some(old) = state.conflicts.by_name.get(&conflict) {
             // A late vector can show that an overlap is a duplicate.
             if old.is_decided
                 || old.is_reopened
@@ -129,16 +129,21 @@ fn plan_pairs(state: &State, name: &str, findings: &[Finding]) -> Vec<DocumentWr
         let mut siblings = [sibling(state, one)?, sibling(state, other)?];
         siblings.sort_by_key(|it| Reverse((it.at, it.dot.clone())));
         let pair = Pair { class: class.to_owned(), opposed: finding.why.opposed.clone(), siblings };
-        Some(DocumentWrite { missing: Missing::Create, ..write_pair(&dispute, &pair)? })
+        Some(DocumentWrite { missing: Missing::Create, ..write_pair(&conflict, &pair)? })
     };
     findings.iter().filter_map(plan).collect()
 }
 
-fn plan_dispute(knowledge: &Knowledge, state: &State, name: &str, dispute: &Dispute) -> Option<Vec<DocumentWrite>> {
+fn plan_conflict(
+    knowledge: &Knowledge,
+    state: &State,
+    name: &str,
+    conflict: &KnowledgeConflict,
+) -> Option<Vec<DocumentWrite>> {
     let (checks, address) = (&knowledge.known.checks, Address::parse(name).ok()?);
-    if let Some(old) = state.withdrawn(dispute).next() {
+    if let Some(old) = state.withdrawn(conflict).next() {
         // A replacement of this replacement must go first. It would stay if one of its pair were gone.
-        if state.disputes.of(old).any(|(other, it)| other != name && state.withdrawn(it).next().is_some()) {
+        if state.conflicts.of(old).any(|(other, it)| other != name && state.withdrawn(it).next().is_some()) {
             checks.add(name, RETRY);
             return None;
         }
@@ -147,27 +152,27 @@ fn plan_dispute(knowledge: &Knowledge, state: &State, name: &str, dispute: &Disp
         return Some([DocumentWrite::edit(address, vec![forget])].into_iter().chain(removal).collect());
     }
     let deletion = Some(vec![DocumentWrite::new(address, WriteBody::Delete)]);
-    let left = dispute.pair.iter().filter(|it| state.has(it)).count();
-    if left == 0 || left == 1 && !dispute.is_replaced() {
-        if dispute.is_decided && held(knowledge, name)? < GRACE {
+    let left = conflict.pair.iter().filter(|it| state.has(it)).count();
+    if left == 0 || left == 1 && !conflict.is_replaced() {
+        if conflict.is_decided && held(knowledge, name)? < GRACE {
             checks.add(name, GRACE);
             return None;
         }
         return deletion;
     }
-    if dispute.is_replaced() {
+    if conflict.is_replaced() {
         return None;
     }
-    if let Some(text) = dispute.text.as_ref().filter(|_| are_current(state, dispute)) {
-        return replace(name, &dispute.pair, text);
+    if let Some(text) = conflict.text.as_ref().filter(|_| are_current(state, conflict)) {
+        return replace(name, &conflict.pair, text);
     }
-    let has_effect = dispute.successor.is_some() && dispute.text.is_none();
-    if dispute.is_decided {
+    let has_effect = conflict.successor.is_some() && conflict.text.is_none();
+    if conflict.is_decided {
         None
-    } else if is_mistaken(state, dispute) {
+    } else if is_mistaken(state, conflict) {
         deletion
-    } else if has_effect || are_current(state, dispute) {
-        renew_pair(knowledge, state, name, dispute).map(|write| vec![write])
+    } else if has_effect || are_current(state, conflict) {
+        renew_pair(knowledge, state, name, conflict).map(|write| vec![write])
     } else {
         // Another decision has superseded one of the pair. If that is undone, the pair is found again.
         deletion
@@ -175,29 +180,29 @@ fn plan_dispute(knowledge: &Knowledge, state: &State, name: &str, dispute: &Disp
 }
 
 /// True for an untouched contradiction that this version does not see. Version 0.2 recorded many of them.
-fn is_mistaken(state: &State, dispute: &Dispute) -> bool {
-    let [one, other] = dispute.pair.each_ref().map(Statement::name);
-    dispute.class == Class::Contradiction.name()
-        && dispute.successor.is_none()
-        && !dispute.is_reopened
+fn is_mistaken(state: &State, conflict: &KnowledgeConflict) -> bool {
+    let [one, other] = conflict.pair.each_ref().map(Statement::name);
+    conflict.class == Class::Contradiction.name()
+        && conflict.successor.is_none()
+        && !conflict.is_reopened
         && [one, other].iter().all(|name| state.index.get(name).is_some())
         && state.index.compare(one, other).is_none_or(|finding| finding.class != Class::Contradiction)
 }
 
-/// Resolvers read the copies in the dispute. So these must follow a change of the confidence, for example.
-fn renew_pair(knowledge: &Knowledge, state: &State, name: &str, dispute: &Dispute) -> Option<DocumentWrite> {
-    if dispute.pair.iter().all(|it| state.statement(it.name()) == Some(it)) {
+/// Resolvers read the copies in the conflict. So these must follow a change of the confidence, for example.
+fn renew_pair(knowledge: &Knowledge, state: &State, name: &str, conflict: &KnowledgeConflict) -> Option<DocumentWrite> {
+    if conflict.pair.iter().all(|it| state.statement(it.name()) == Some(it)) {
         return None;
     }
     let mut pair = Pair::of(&super::statement::read(&knowledge.node, name)?.view.fields)?;
-    for (sibling, old) in pair.siblings.iter_mut().zip(&dispute.pair) {
+    for (sibling, old) in pair.siblings.iter_mut().zip(&conflict.pair) {
         sibling.value = json!(state.statement(old.name())?);
     }
     write_pair(name, &pair)
 }
 
-fn are_current(state: &State, dispute: &Dispute) -> bool {
-    dispute.pair.iter().all(|it| state.has(it) && state.is_current(it.name()))
+fn are_current(state: &State, conflict: &KnowledgeConflict) -> bool {
+    conflict.pair.iter().all(|it| state.has(it) && state.is_current(it.name()))
 }
 
 fn held(knowledge: &Knowledge, name: &str) -> Option<Duration> {
@@ -211,14 +216,14 @@ fn sibling(state: &State, statement: &Statement) -> Option<Sibling> {
     Some(Sibling { value, dot, replica: replica.to_string(), at, base: None, no_base: None })
 }
 
-fn write_pair(dispute: &str, pair: &Pair) -> Option<DocumentWrite> {
+fn write_pair(conflict: &str, pair: &Pair) -> Option<DocumentWrite> {
     let edit = Edit::Set { field: PAIR.to_owned(), value: json!(pair) };
-    Some(DocumentWrite::edit(Address::parse(dispute).ok()?, vec![edit]))
+    Some(DocumentWrite::edit(Address::parse(conflict).ok()?, vec![edit]))
 }
 
-/// The dispute records its replacement. So nobody writes it again after a person has deleted it.
-fn replace(dispute: &str, pair: &[Statement; 2], text: &str) -> Option<Vec<DocumentWrite>> {
-    let name = replacement_name(dispute, pair, text);
+/// The conflict records its replacement. So nobody writes it again after a person has deleted it.
+fn replace(conflict: &str, pair: &[Statement; 2], text: &str) -> Option<Vec<DocumentWrite>> {
+    let name = replacement_name(conflict, pair, text);
     let record = Edit::Add { field: REPLACEMENTS.to_owned(), value: json!(name) };
-    Some(vec![DocumentWrite::edit(Address::parse(dispute).ok()?, vec![record]), write_replacement(&name, pair, text)?])
+    Some(vec![DocumentWrite::edit(Address::parse(conflict).ok()?, vec![record]), write_replacement(&name, pair, text)?])
 }

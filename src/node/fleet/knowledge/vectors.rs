@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use folkmoot_core::conflict::dispute::Statement;
+use folkmoot_core::conflict::knowledge::Statement;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::schema::EMBEDDING_FIELDS;
 use folkmoot_core::document::{Address, Edit, collections};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::conflict::dispute::{Pair, Statement, is_dispute, statements};
+use folkmoot_core::conflict::knowledge::{Pair, Statement, is_knowledge_conflict, statements};
 use folkmoot_core::conflict::policy::To;
 use folkmoot_core::conflict::{Class, Conflict};
 use folkmoot_core::document::DocumentView;
@@ -75,8 +75,8 @@ pub(super) fn of_conflict(conflict: &Conflict, sources: &DataSources, view: &Doc
     let mut recipients = concerned(&conflict.document, view);
     if is_overdue {
         let sources = statements(&conflict.siblings).into_iter().flatten().flat_map(|it| it.sources);
-        let is_dispute = is_dispute(&conflict.document);
-        recipients.extend(sources.filter(|it| is_dispute && is_name(it)).map(|it| (None, Recipient::One(it))));
+        let is_knowledge = is_knowledge_conflict(&conflict.document);
+        recipients.extend(sources.filter(|it| is_knowledge && is_name(it)).map(|it| (None, Recipient::One(it))));
     }
     let mut recipients: BTreeSet<_> = recipients.into_iter().take(RECIPIENTS_MAX).collect();
     recipients.extend(is_overdue.then(|| (None, Recipient::Group(OVERDUE_GROUP.to_owned()))));

@@ -156,7 +156,7 @@ impl Source {
     /// If shipped changes have the best state of the newest cluster, this drops the files that are no better.
     async fn drop_covered(&self, all: &mut Vec<CheckpointView>) {
         if let Some(best) = self.best_changes(all).await {
-            retain_rivals(all, &view_of(best.clone(), String::new(), 0), &best.last_seen_ms);
+            retain_alternatives(all, &view_of(best.clone(), String::new(), 0), &best.last_seen_ms);
         }
     }
 
@@ -241,7 +241,7 @@ fn latest_ms(view: &CheckpointView) -> u64 {
 
 /// Hosts rarely fail in the same instant. So the last one ships without a quorum, but lacks nothing. Only a member that
 /// went on without it can have a better file.
-fn retain_rivals(all: &mut Vec<CheckpointView>, best: &CheckpointView, last_seen_ms: &BTreeMap<String, u64>) {
+fn retain_alternatives(all: &mut Vec<CheckpointView>, best: &CheckpointView, last_seen_ms: &BTreeMap<String, u64>) {
     let own = all.iter().filter(|view| view.quorum && series_of(&view.id) == series_of(&best.id));
     let quorum_ms = own.map(|view| view.at).max().unwrap_or_default();
     let went_on = |other: &CheckpointView| {
@@ -305,12 +305,12 @@ mod tests {
         let choices = |at_of_b| {
             // The member c has been off since before the start of a.
             let mut all = vec![last.clone(), view(at_of_b, "b"), view(20_000, "a"), view(10_000, "c")];
-            retain_rivals(&mut all, &last, &[("b".to_owned(), 50_000)].into());
+            retain_alternatives(&mut all, &last, &[("b".to_owned(), 50_000)].into());
             candidates(&all).len()
         };
         assert_eq!([50_200, 60_000].map(choices), [1, 2]);
         let mut all = vec![last.clone(), CheckpointView { at: 5, ..view(60_000, "b") }];
-        retain_rivals(&mut all, &last, &[("b".to_owned(), 50_000)].into());
+        retain_alternatives(&mut all, &last, &[("b".to_owned(), 50_000)].into());
         assert_eq!(candidates(&all).len(), 2, "b went on with its clock in 1970");
     }
 

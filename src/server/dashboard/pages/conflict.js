@@ -6,7 +6,7 @@ import { conflicts, nameOf } from '../live.js';
 import { link } from '../route.js';
 import { Action, editHint } from '../parts/action.js';
 import { marked } from '../parts/diff.js';
-import { Dispute, isDispute, readers } from '../parts/dispute.js';
+import { KnowledgeConflict, isKnowledgeConflict, readers } from '../parts/statements.js';
 import { exactTime, json } from '../parts/text.js';
 import { badge, code, documentLink, html, prose, shown } from '../parts/view.js';
 
@@ -26,14 +26,15 @@ export function Conflict({ id = '' }) {
   if (resolved) {
     const { conflict: { document, field }, value } = resolved;
     return html`<p class="note good" role="status">
-      Resolved. ${isDispute(document)
+      Resolved. ${isKnowledgeConflict(document)
         ? `Readers see ${readers(value)}`
         : html`The field ${code(field)} of ${documentLink(document)} is now ${code(json(value))}.`}
       ${' '}<a href=${link('conflicts')}>Show the other conflicts</a>
     </p>`;
   }
-  return shown(answer, (conflict) => conflict.class === 'deletion' ? deletion(conflict) : isDispute(conflict.document) ? html`
-    <${Dispute} ...${{ conflict, path }} onDone=${setResolved} />` : html`
+  return shown(answer, (conflict) => conflict.class === 'deletion' ? deletion(conflict)
+    : isKnowledgeConflict(conflict.document) ? html`
+    <${KnowledgeConflict} ...${{ conflict, path }} onDone=${setResolved} />` : html`
     <div class="card">
       <h2>${documentLink(conflict.document)} · ${conflict.field ?? conflict.rule} ${badge(conflict.status)}</h2>
       <p>

@@ -1,4 +1,4 @@
-//! Finds the *clashes* of a partition: the places where its sides made conflicting writes.
+//! Finds the *write conflicts* of a partition: the places where its sides made conflicting writes.
 //!
 //! The input is a document from the history, as it was at the end of the partition. The present state is not enough:
 //! it forgets tombstones, and the fields of a deleted document. Entries of one cell are always concurrent. So the times
@@ -44,7 +44,7 @@ impl Register {
     }
 }
 
-/// A write that takes part in a clash.
+/// A write that takes part in a conflict.
 #[derive(Clone, Debug)]
 pub struct SideWrite {
     /// An index into the sides of the report.
@@ -59,7 +59,7 @@ pub struct SideWrite {
 
 /// A register that several sides of a partition wrote.
 #[derive(Clone, Debug)]
-pub struct Clash {
+pub struct WriteConflict {
     /// `None` if one side deleted the document and another side changed it. Then the values are whole documents.
     pub register: Option<Register>,
     /// The newest write comes first.
@@ -82,26 +82,26 @@ impl<'a> Split<'a> {
         Self { sides, from: HybridTime::from_ms(partition.from_ms), replica_table }
     }
 
-    /// Returns false if the document cannot have a clash. This check is fast.
+    /// Returns false if the document cannot have a conflict. This check is fast.
     pub fn touches(&self, document: &Document) -> bool {
         document.cells().flat_map(|cell| cell.entries()).any(|entry| entry.at >= self.from)
     }
 
-    /// Lists the clashes of a document, which must have exactly the tombstones of the partition. `earlier` reads the
+    /// Lists the conflicts of a document, which must have exactly the tombstones of the partition. `earlier` reads the
     /// same document at an earlier time.
-    pub fn clashes<E>(
+    pub fn conflicts<E>(
         &self,
         document: &Document,
         schema: &Schema,
         earlier: impl FnOnce(HybridTime) -> Result<Document, E>,
-    ) -> Result<Vec<Clash>, E> {
+    ) -> Result<Vec<WriteConflict>, E> {
         let Some((deletion, mut writes)) = self.deletion(document) else { return Ok(self.registers(document, schema)) };
         let before = earlier(HybridTime(deletion.at.0.saturating_sub(1)))?;
         let edited = DocumentView::of(&self.undeleted(before, document, deletion.side), schema, self.replica_table);
         let fields = edited.map(|view| Json::Object(view.fields));
         writes.iter_mut().for_each(|write| write.value.clone_from(&fields));
         writes.push(deletion);
-        Ok(self.clash(None, writes).into_iter().collect())
+        Ok(self.conflict(None, writes).into_iter().collect())
     }
 
     /// Finds a deletion, and the last write of each other side that the deletion did not see.
@@ -137,7 +137,7 @@ impl<'a> Split<'a> {
         before
     }
 
-    fn registers(&self, document: &Document, schema: &Schema) -> Vec<Clash> {
+    fn registers(&self, document: &Document, schema: &Schema) -> Vec<WriteConflict> {
         use FieldKind::{Contested, Flag, Fww, Lww, Mv};
         let Some(view) = DocumentView::of(document, schema, self.replica_table) else { return Vec::new() };
         let mut registers: BTreeMap<Register, Vec<SideWrite>> = BTreeMap::new();
@@ -157,16 +157,19 @@ impl<'a> Split<'a> {
             };
             registers.entry(register).or_default().extend(cell.entries().filter_map(write));
         }
-        registers.into_iter().filter_map(|(register, writes)| self.clash(Some(register), writes)).collect()
+        registers.into_iter().filter_map(|(register, writes)| self.conflict(Some(register), writes)).collect()
     }
 
-    fn clash(&self, register: Option<Register>, mut writes: Vec<SideWrite>) -> Option<Clash> {
+    fn conflict(&self, register: Option<Register>, mut writes: Vec<SideWrite>) -> Option<WriteConflict> {
         // A change of type leaves a tombstone beside the new value.
         let valued: Vec<usize> = writes.iter().filter(|write| write.value.is_some()).map(|write| write.side).collect();
         writes.retain(|write| write.value.is_some() || !valued.contains(&write.side));
         writes.sort_by_key(|it| std::cmp::Reverse((it.at, *self.replica_table.id(it.dot.slot()), it.dot.seq())));
         let is_opposed = |one: &SideWrite| writes.iter().any(|it| it.side != one.side && it.value != one.value);
-        writes.iter().any(|write| write.at >= self.from && is_opposed(write)).then_some(Clash { register, writes })
+        writes
+            .iter()
+            .any(|write| write.at >= self.from && is_opposed(write))
+            .then_some(WriteConflict { register, writes })
     }
 
     fn write(&self, entry: &EntryRef<'_>, value: Option<Json>) -> Option<SideWrite> {

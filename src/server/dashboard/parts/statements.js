@@ -13,7 +13,7 @@ const TITLES = {
   overlap: 'One statement repeats a part of the other',
 };
 
-export const isDispute = (document) => document.startsWith('disputes/');
+export const isKnowledgeConflict = (document) => document.startsWith('disputes/');
 
 /** Says what readers see if the conflict has this value. */
 export function readers(value) {
@@ -21,7 +21,7 @@ export function readers(value) {
   return Array.isArray(value) ? 'both statements.' : `only this statement: ${value.content}`;
 }
 
-export function Dispute({ conflict, path, onDone }) {
+export function KnowledgeConflict({ conflict, path, onDone }) {
   const [text, setText] = useState('');
   function action(label, how) {
     const body = { ...how, by: 'dashboard' };

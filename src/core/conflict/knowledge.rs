@@ -1,9 +1,9 @@
-//! A *dispute* is a conflict between two statements of knowledge: a contradiction, a duplicate or an overlap.
+//! A *knowledge conflict* is a conflict between two statements: a contradiction, a duplicate or an overlap.
 //!
 //! A node that finds such a pair writes it into the field `pair` of the document `disputes/<hash>`. The decision goes
 //! into a second field, which has the name of the class. So a node that finds the pair later never replaces a decision.
-//! While that field has no decision, [`expand`] shows the two statements as its siblings. From there on, a dispute
-//! uses the same resolvers, policies, votes and audit as any other conflict.
+//! While that field has no decision, [`expand`] shows the two statements as its siblings. From there on, the pair uses
+//! the same resolvers, policies, votes and audit as any other conflict.
 //!
 //! No [`Decision`] hides both statements without a replacement. Different concurrent decisions count as none.
 
@@ -19,8 +19,8 @@ use crate::crdt::Resolver;
 use crate::document::settings::{Criterion, Settings};
 use crate::document::{DocumentView, Sibling};
 
-/// The collection of the disputes.
-pub const COLLECTION: &str = "disputes";
+/// The collection of the knowledge conflicts.
+pub const DISPUTES: &str = "disputes";
 /// The field that has the [`Pair`].
 pub const PAIR: &str = "pair";
 /// The maximum size of a statement's text. Store longer texts as files.
@@ -29,7 +29,7 @@ pub const CONTENT_BYTES_MAX: usize = 64 << 10;
 const REOPENED: &str = "reopened";
 const CLASSES: [Class; 3] = [Class::Contradiction, Class::Duplicate, Class::Overlap];
 
-/// An item of knowledge, or an observation about an entity. In a dispute, it is the value of a sibling.
+/// An item of knowledge, or an observation about an entity. In a knowledge conflict, it is the value of a sibling.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Statement {
     /// The id of the item. For an observation: its document, `#`, and its key.
@@ -84,7 +84,7 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Reads the fields of a dispute. `None` if they are malformed.
+    /// Reads the fields of a knowledge conflict. `None` if they are malformed.
     pub fn of(fields: &Map<String, Json>) -> Option<Self> {
         let mut pair = Self::deserialize(fields.get(PAIR)?).ok()?;
         // One node can change the class while another one decides. The decision stays valid.
@@ -96,7 +96,7 @@ impl Pair {
     }
 }
 
-/// The meaning of the value that resolves a dispute.
+/// The meaning of the value that resolves a knowledge conflict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// The value is the array of both statements.
@@ -126,12 +126,12 @@ impl Decision {
     }
 }
 
-/// True if the document with this name is a dispute.
-pub fn is_dispute(name: &str) -> bool {
-    name.strip_prefix(COLLECTION).is_some_and(|rest| rest.starts_with('/'))
+/// True if the document with this name is a knowledge conflict.
+pub fn is_knowledge_conflict(name: &str) -> bool {
+    name.strip_prefix(DISPUTES).is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// The two statements of a dispute, the newer one first.
+/// The two statements of a knowledge conflict, the newer one first.
 pub fn statements(siblings: &[Sibling]) -> Option<[Statement; 2]> {
     let [newer, older] = siblings else { return None };
     Some([Statement::deserialize(&newer.value).ok()?, Statement::deserialize(&older.value).ok()?])
@@ -142,14 +142,15 @@ pub fn reopening(conflict: &str) -> Json {
     json!({ REOPENED: conflict })
 }
 
-/// True if this expanded view is a dispute that only a person may decide.
+/// True if this expanded view is a knowledge conflict that only a person may decide.
 pub fn is_reopened(name: &str, view: &DocumentView) -> bool {
-    is_dispute(name) && view.fields.contains_key(REOPENED)
+    is_knowledge_conflict(name) && view.fields.contains_key(REOPENED)
 }
 
-/// Shows the statements of an undecided dispute as siblings. Returns any other document unchanged.
+/// Shows the statements of an undecided knowledge conflict as siblings. Returns any other document unchanged.
 pub fn expand(name: &str, mut view: DocumentView) -> DocumentView {
-    let Some(Pair { class, siblings, .. }) = is_dispute(name).then(|| Pair::of(&view.fields)).flatten() else {
+    let Some(Pair { class, siblings, .. }) = is_knowledge_conflict(name).then(|| Pair::of(&view.fields)).flatten()
+    else {
         return view;
     };
     let concurrent = view.siblings.remove(&class).unwrap_or_default();
@@ -166,9 +167,9 @@ pub fn expand(name: &str, mut view: DocumentView) -> DocumentView {
     view
 }
 
-/// Adds the class, the documents and the cause to the conflict of a dispute.
+/// Adds the class, the documents and the cause to a knowledge conflict.
 pub(super) fn describe(mut conflict: Conflict, view: &DocumentView) -> Conflict {
-    let pair = is_dispute(&conflict.document).then(|| Pair::of(&view.fields)).flatten();
+    let pair = is_knowledge_conflict(&conflict.document).then(|| Pair::of(&view.fields)).flatten();
     let Some(pair) = pair.filter(|pair| Some(&pair.class) == conflict.field.as_ref()) else { return conflict };
     conflict.class = CLASSES.into_iter().find(|class| class.name() == pair.class).unwrap_or(conflict.class);
     conflict.others = statements(&pair.siblings).into_iter().flatten().map(|it| it.document).collect();

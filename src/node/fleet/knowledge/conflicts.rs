@@ -1,9 +1,9 @@
-//! The disputes by statement. Each decision is an edge from a superseded statement to its successor. Decisions from
+//! The conflicts by statement. Each decision is an edge from a superseded statement to its successor. Decisions from
 //! several sides can form a cycle. The edges of a cycle do not count, so some statement always stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_core::conflict::dispute::{self, Decision, Pair, Statement, statements};
+use folkmoot_core::conflict::knowledge::{self, Decision, Pair, Statement, statements};
 use serde_json::json;
 
 use super::Knowledge;
@@ -14,7 +14,7 @@ use crate::Shown;
 pub(super) const REPLACEMENTS: &str = "replacements";
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Dispute {
+pub(super) struct KnowledgeConflict {
     pub class: String,
     /// The newer statement comes first.
     pub pair: [Statement; 2],
@@ -29,11 +29,11 @@ pub(super) struct Dispute {
     pub etag: String,
 }
 
-impl Dispute {
+impl KnowledgeConflict {
     /// Each node gives a pair the same name. A changed text makes another pair.
     pub fn name_of(pair: [&Statement; 2]) -> String {
         let parts = BTreeSet::from(pair.map(|it| (it.name(), &it.kind, &it.content)));
-        format!("{}/{}", dispute::COLLECTION, hash(&json!(parts)))
+        format!("{}/{}", knowledge::DISPUTES, hash(&json!(parts)))
     }
 
     pub fn of(name: &str, Shown { view, etag, .. }: Shown) -> Option<Self> {
@@ -46,7 +46,7 @@ impl Dispute {
         };
         let mut replacements = texts(view.fields.get(REPLACEMENTS));
         replacements.retain(|name| name.starts_with(&replacement_prefix(&pair)));
-        let (is_decided, is_reopened) = (!view.siblings.contains_key(&class), dispute::is_reopened(name, &view));
+        let (is_decided, is_reopened) = (!view.siblings.contains_key(&class), knowledge::is_reopened(name, &view));
         Some(Self { is_decided, is_reopened, class, pair, successor, text, replacements, etag })
     }
 
@@ -70,33 +70,33 @@ impl Dispute {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Disputes {
-    pub by_name: BTreeMap<String, Dispute>,
+pub(super) struct KnowledgeConflicts {
+    pub by_name: BTreeMap<String, KnowledgeConflict>,
     pub by_statement: BTreeMap<String, BTreeSet<String>>,
-    /// The disputes that can supersede each statement. One statement can be in thousands of other ones.
+    /// The conflicts that can supersede each statement. One statement can be in thousands of other ones.
     against: BTreeMap<String, BTreeSet<String>>,
     /// Has at least the statements in cycles. So a read need not follow each long chain to its end.
     near_cycles: BTreeSet<String>,
 }
 
-impl Disputes {
-    pub fn of<'a>(&'a self, statement: &str) -> impl Iterator<Item = (&'a String, &'a Dispute)> + use<'a> {
+impl KnowledgeConflicts {
+    pub fn of<'a>(&'a self, statement: &str) -> impl Iterator<Item = (&'a String, &'a KnowledgeConflict)> + use<'a> {
         self.by_statement.get(statement).into_iter().flatten().filter_map(|name| self.by_name.get_key_value(name))
     }
 
-    pub fn against<'a>(&'a self, statement: &str) -> impl Iterator<Item = &'a Dispute> + use<'a> {
+    pub fn against<'a>(&'a self, statement: &str) -> impl Iterator<Item = &'a KnowledgeConflict> + use<'a> {
         self.against.get(statement).into_iter().flatten().filter_map(|name| self.by_name.get(name))
     }
 
-    pub fn insert(&mut self, name: &str, dispute: Dispute) {
-        for statement in dispute.names() {
+    pub fn insert(&mut self, name: &str, conflict: KnowledgeConflict) {
+        for statement in conflict.names() {
             self.by_statement.entry(statement.to_owned()).or_default().insert(name.to_owned());
-            if dispute.successor_of(statement).is_some() || dispute.replacements.iter().any(|it| it == statement) {
+            if conflict.successor_of(statement).is_some() || conflict.replacements.iter().any(|it| it == statement) {
                 self.against.entry(statement.to_owned()).or_default().insert(name.to_owned());
             }
         }
-        let successor = dispute.successor.clone();
-        self.by_name.insert(name.to_owned(), dispute);
+        let successor = conflict.successor.clone();
+        self.by_name.insert(name.to_owned(), conflict);
         let Some(successor) = successor else { return };
         let reached = self.reached_from(&successor);
         if reached.contains(successor.as_str()) {
@@ -105,9 +105,9 @@ impl Disputes {
         }
     }
 
-    pub fn remove(&mut self, name: &str) -> Option<Dispute> {
-        let dispute = self.by_name.remove(name)?;
-        for statement in dispute.names() {
+    pub fn remove(&mut self, name: &str) -> Option<KnowledgeConflict> {
+        let conflict = self.by_name.remove(name)?;
+        for statement in conflict.names() {
             if self.against.get_mut(statement).is_some_and(|all| all.remove(name) && all.is_empty()) {
                 self.against.remove(statement);
             }
@@ -116,7 +116,7 @@ impl Disputes {
                 self.near_cycles.remove(statement);
             }
         }
-        Some(dispute)
+        Some(conflict)
     }
 
     pub fn is_in_cycle(&self, statement: &str, successor: &str) -> bool {
@@ -147,19 +147,20 @@ mod tests {
         fn each_superseded_statement_leads_to_one_that_stays(
             steps in proptest::collection::vec((0..6u8, 0..6u8), 0..30),
         ) {
-            let mut disputes = Disputes::default();
+            let mut conflicts = KnowledgeConflicts::default();
             for (loser, winner) in steps {
                 let name = format!("{} {}", loser.min(winner), loser.max(winner));
                 let pair = [loser, winner].map(|n| Statement { document: n.to_string(), ..Statement::default() });
-                disputes.remove(&name);
-                disputes.insert(&name, Dispute { pair, successor: Some(winner.to_string()), ..Dispute::default() });
+                conflicts.remove(&name);
+                let successor = Some(winner.to_string());
+                conflicts.insert(&name, KnowledgeConflict { pair, successor, ..KnowledgeConflict::default() });
             }
             let stays = |name: &str| {
-                let mut successors = disputes.of(name).filter_map(|(_, it)| it.successor_of(name));
-                successors.all(|next| disputes.is_in_cycle(name, next))
+                let mut successors = conflicts.of(name).filter_map(|(_, it)| it.successor_of(name));
+                successors.all(|next| conflicts.is_in_cycle(name, next))
             };
-            for name in disputes.by_statement.keys() {
-                prop_assert!(stays(name) || disputes.reached_from(name).into_iter().any(stays));
+            for name in conflicts.by_statement.keys() {
+                prop_assert!(stays(name) || conflicts.reached_from(name).into_iter().any(stays));
             }
         }
     }
