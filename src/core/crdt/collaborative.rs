@@ -16,8 +16,8 @@
 //!   same time make the same change, and merging them does not double the text.
 //! - A change waits inside the document until its dependencies arrive. Reading ignores it, and a snapshot keeps it.
 //!
-//! A write of the whole value always creates a snapshot, and so does every edit of a small text. [`anchors`] decides
-//! whether an edit survives a concurrent removal.
+//! A write of the whole value always creates a snapshot, and so does every edit of a small text. [`generations`]
+//! decides whether an edit survives a concurrent removal.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -33,7 +33,7 @@ use super::plan::{Plan, Refusal, check_change};
 use super::value::VALUE_BYTES_MAX;
 use crate::clock::ReplicaId;
 
-pub mod anchors;
+pub mod generations;
 
 /// The key in the document's root under which the base creates the text or object.
 pub(super) const KEY: &str = "value";
@@ -231,10 +231,10 @@ impl<'a> Editing<'a> {
         if removes_older {
             plan.remove_cells(others());
         }
-        let mut ids = anchors::known(seen, kind);
-        ids.extend(self.has_older.then(|| anchors::of_older_value(seen, kind)).flatten());
-        let writes_anchor = is_put || ids.is_empty() || removes_older;
-        anchors::tie(plan, seen, kind, ids, writes_anchor, &mut changes);
+        let mut ids = generations::known(seen, kind);
+        ids.extend(self.has_older.then(|| generations::of_older_value(seen, kind)).flatten());
+        let writes_generation = is_put || ids.is_empty() || removes_older;
+        generations::tie(plan, seen, kind, ids, writes_generation, &mut changes);
         for cell in seen.iter().filter(|cell| cell.kind == kind && !cell.hidden.is_empty()) {
             match changes.iter_mut().find(|(sub, _)| *sub == cell.sub) {
                 Some((_, change)) => change.supersedes.extend(cell.hidden.iter().map(|entry| entry.dot)),

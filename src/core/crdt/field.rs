@@ -20,7 +20,7 @@ pub struct Seen<'a> {
     /// The whole encoded key.
     pub key: &'a [u8],
     pub state: State<'a>,
-    /// Entries with a value that readers ignore: see [`anchors`](super::collaborative::anchors).
+    /// Entries with a value that readers ignore: see [`generations`](super::collaborative::generations).
     pub hidden: Vec<Live<'a>>,
     /// For a counter, the packed entries with the copies of its removed shares.
     pub(super) removed: &'a [u8],

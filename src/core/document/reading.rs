@@ -10,7 +10,7 @@ use super::cell::{CellKey, CellRef};
 use super::packed::Document;
 use super::schema::Field;
 use crate::clock::ReplicaTable;
-use crate::crdt::collaborative::{Cells, anchors};
+use crate::crdt::collaborative::{Cells, generations};
 use crate::crdt::counter::{self, Counter};
 use crate::crdt::extreme::{self, End};
 use crate::crdt::field::{Kinds, Seen, builds_on, cell_of, continued, continues_from, last_written, live_kinds};
@@ -30,7 +30,7 @@ pub fn collect<'a>(cells: impl Iterator<Item = CellRef<'a>>, replica_table: &Rep
         match see(cell, replica_table) {
             Some(cell) if cell.kind == FieldKind::Existence => {}
             Some(cell) => {
-                if anchors::has_ties(&cell) {
+                if generations::has_ties(&cell) {
                     tied.push(cell.kind);
                 }
                 seen.push(cell);
@@ -41,7 +41,7 @@ pub fn collect<'a>(cells: impl Iterator<Item = CellRef<'a>>, replica_table: &Rep
     if !removed.is_empty() {
         counter::attach_copies(seen, &removed);
     }
-    tied.into_iter().for_each(|kind| anchors::hide(seen, kind));
+    tied.into_iter().for_each(|kind| generations::hide(seen, kind));
 }
 
 /// Returns `None` for a kind that this version does not know.

@@ -285,7 +285,8 @@ fn the_siblings_of_a_counter_include_the_later_increments() {
     assert_eq!((world.fields(0), world.siblings(0, "restarts")), (json!({"restarts": 10}), vec![json!(10), json!(7)]));
 }
 
-/// Version 0.2 set a counter through its share, named a list by its value, and gave a text or a JSON value no anchor.
+/// Version 0.2 set a counter through its share, named a list by its value, and gave a text or a JSON value no
+/// generation.
 #[test]
 fn the_entries_of_version_0_2_can_be_read_and_edited() {
     let (empty, me) = (Cells::default(), replica_id(0));

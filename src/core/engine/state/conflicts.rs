@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::State;
 use crate::clock::{Dot, HybridTime};
-use crate::crdt::collaborative::anchors;
+use crate::crdt::collaborative::generations;
 use crate::crdt::{FieldKind, based, map};
 use crate::document::kinds::{KindRelation, kind_relation};
 use crate::document::view::EXISTENCE_KEY;
@@ -148,12 +148,12 @@ impl State {
         self.find(name).is_some_and(|at| self.stored[at as usize].conflict.is(MIXED))
     }
 
-    /// Notes the field if a change of this cell may have overruled an edit of a text: see [`anchors`].
-    pub(super) fn note_anchors(&mut self, at: u32, key: &[u8], is_removal: bool) {
+    /// Notes the field if a change of this cell may have overruled an edit of a text: see [`generations`].
+    pub(super) fn note_generations(&mut self, at: u32, key: &[u8], is_removal: bool) {
         let stored = &self.stored[at as usize];
-        let is_anchor = key.last() == anchors::ANCHORS.last() || key.last() == anchors::TIES.last();
-        // An older value of another type can be the anchor, too.
-        if is_anchor || stored.conflict.is(MIXED) && is_removal {
+        let is_generation = key.last() == generations::GENERATIONS.last() || key.last() == generations::TIES.last();
+        // An older value of another type can be the generation, too.
+        if is_generation || stored.conflict.is(MIXED) && is_removal {
             let field = CellKey::decode(key).map(|key| Box::from(key.field));
             self.changed(at).competition.get_or_insert_default().edited_fields.extend(field);
         }

@@ -339,7 +339,7 @@ impl State {
             let gained = self.account(at, key, &old, &new);
             self.put_cell(at, position, key, &new);
             self.note_kinds(at, key, gained);
-            self.note_anchors(at, key, new.len() < old.len());
+            self.note_generations(at, key, new.len() < old.len());
             self.queue_for_detection(at);
         }
         (self.scratch_old, self.scratch) = (old, new);

@@ -1,15 +1,16 @@
 //! Keeps a removed `text` or `json` value from returning with a concurrent edit.
 //!
 //! An edit often stores the whole value, so it would survive the removal with all the old content. Therefore each value
-//! has an *anchor*: an entry with an id, which only a creation and a plain put write. Each other writer stores a
-//! *tie*: an entry with the ids of the anchors that it saw. If none of them is left, readers ignore all entries of that
-//! writer. Entries without a tie always count: the writer of an anchor stores none, and neither did version 0.2.
+//! has a *generation*: an entry with an id, which only a creation and a plain put write. Each other writer stores a
+//! *tie*: an entry with the ids of the generations that it saw. If none of them is left, readers ignore all entries of
+//! that writer. Entries without a tie always count: the writer of a generation stores none, and neither did version
+//! 0.2.
 //!
-//! The first edit of a value from before the schema leaves that value in place, as the anchor. Its id is a hash of the
-//! dots, and is odd. Other ids are even.
+//! The first edit of a value from before the schema leaves that value in place, as the first generation. Its id is a
+//! hash of the dots, and is odd. Other ids are even.
 //!
 //! ```text
-//! anchor, tie   the kind `bytes` u8 | id u64…
+//! generation, tie   the kind `bytes` u8 | id u64…
 //! ```
 
 use std::collections::BTreeSet;
@@ -22,8 +23,8 @@ use crate::crdt::field::{Seen, state_of};
 use crate::crdt::plan::Plan;
 use crate::crdt::{Change, FieldKind, Live, State, Value, json, text};
 
-/// The `sub` of the cell with the anchors.
-pub const ANCHORS: &[u8] = b"@";
+/// The `sub` of the cell with the generations.
+pub const GENERATIONS: &[u8] = b"@";
 /// The `sub` of the cell with the ties.
 pub const TIES: &[u8] = b"&";
 /// An entry has at most this many ids. Each concurrent creation adds one. Edits that know only dropped ids are
@@ -44,8 +45,8 @@ fn is_of_older_value(id: u64) -> bool {
 
 /// The ids that a new edit depends on.
 pub(super) fn known(seen: &[Seen<'_>], kind: FieldKind) -> BTreeSet<u64> {
-    let (anchors, ties) = (state_of(seen, kind, ANCHORS), state_of(seen, kind, TIES));
-    anchors
+    let (generations, ties) = (state_of(seen, kind, GENERATIONS), state_of(seen, kind, TIES));
+    generations
         .live
         .iter()
         .flat_map(ids)
@@ -65,18 +66,18 @@ pub fn has_ties(cell: &Seen<'_>) -> bool {
     cell.kind.is_collaborative() && cell.sub == TIES
 }
 
-/// Hides the edits whose anchors were removed, and an older value that the edits contain.
+/// Hides the edits whose generations were removed, and an older value that the edits contain.
 pub fn hide(seen: &mut [Seen<'_>], kind: FieldKind) {
     let ties = state_of(seen, kind, TIES).live;
-    let anchors: BTreeSet<u64> = state_of(seen, kind, ANCHORS).live.iter().flat_map(ids).collect();
+    let generations: BTreeSet<u64> = state_of(seen, kind, GENERATIONS).live.iter().flat_map(ids).collect();
     let older = of_older_value(seen, kind);
     let is_contained = ties.iter().flat_map(ids).any(|id| Some(id) == older);
     // If a node without the schema has changed the older value, the edits stay, and its value is their sibling.
     let is_changed = older.is_some() && !is_contained;
-    let holds = |id: u64| anchors.contains(&id) || Some(id) == older || is_changed && is_of_older_value(id);
+    let holds = |id: u64| generations.contains(&id) || Some(id) == older || is_changed && is_of_older_value(id);
     let loose: Vec<_> = ties.iter().filter(|tie| !ids(tie).any(holds)).map(|tie| tie.replica).collect();
     for cell in
-        seen.iter_mut().filter(|cell| cell.kind == kind && cell.sub != ANCHORS || cell.kind != kind && is_contained)
+        seen.iter_mut().filter(|cell| cell.kind == kind && cell.sub != GENERATIONS || cell.kind != kind && is_contained)
     {
         let hides = |entry: &Live<'_>| cell.kind != kind || loose.contains(&entry.replica);
         cell.hidden.extend(cell.state.live.iter().filter(|entry| hides(entry)));
@@ -84,32 +85,32 @@ pub fn hide(seen: &mut [Seen<'_>], kind: FieldKind) {
     }
 }
 
-/// Adds an anchor or a tie with these ids to `changes`. Removes the ties of writers that have no entry left.
+/// Adds a generation or a tie with these ids to `changes`. Removes the ties of writers that have no entry left.
 pub(super) fn tie(
     plan: &Plan<'_>,
     seen: &[Seen<'_>],
     kind: FieldKind,
     mut ids: BTreeSet<u64>,
-    writes_anchor: bool,
+    writes_generation: bool,
     changes: &mut Vec<CellChange>,
 ) {
     let (me, cells) = (plan.writer.id(), Cells::of(seen, kind));
     let is_replaced = |entry: &Live<'_>| changes.iter().any(|(_, change)| change.supersedes.contains(&entry.dot));
     let left = || cells.snapshots.live.iter().chain(&cells.changes.live).filter(|entry| !is_replaced(entry));
-    let (anchors, ties) = (state_of(seen, kind, ANCHORS), state_of(seen, kind, TIES));
+    let (generations, ties) = (state_of(seen, kind, GENERATIONS), state_of(seen, kind, TIES));
     let is_over = |tie: &&Live<'_>| tie.replica == me || left().all(|entry| entry.replica != tie.replica);
     let mut supersedes: Vec<_> = ties.live.iter().filter(is_over).map(|tie| tie.dot).collect();
-    if writes_anchor {
+    if writes_generation {
         if ids.is_empty() {
             ids.insert(plan.writer.versioning.new_id(me, plan.name.as_bytes()) & !1);
         }
-        changes.push((ANCHORS, anchors.replace(encode(&ids))));
+        changes.push((GENERATIONS, generations.replace(encode(&ids))));
         changes.extend((!supersedes.is_empty()).then_some((TIES, Change { value: None, supersedes })));
         return;
     }
-    // The anchors are in other cells, so they stay. But no node applies the edit before them (rule R1).
+    // The generations are in other cells, so they stay. But no node applies the edit before them (rule R1).
     let older = seen.iter().filter(|cell| cell.kind != kind).flat_map(|it| it.state.live.iter().chain(&it.hidden));
-    supersedes.extend(anchors.live.iter().chain(older.take(1)).map(|entry| entry.dot).chain(ties.tombstones));
+    supersedes.extend(generations.live.iter().chain(older.take(1)).map(|entry| entry.dot).chain(ties.tombstones));
     changes.push((TIES, Change { value: Some(encode(&ids)), supersedes }));
 }
 
