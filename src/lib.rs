@@ -378,7 +378,7 @@ pub mod audit {
     pub use folkmoot_core::history::audit::export::ExportError;
     #[cfg(feature = "node")]
     pub use folkmoot_core::history::audit::{
-        Anchor, Base, Hash, Head, ImportError, Imported, Page, Query, Record, Window,
+        Base, Hash, Head, ImportError, Imported, Page, Query, Record, SignedHead, Window,
     };
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Audit, AuditError};

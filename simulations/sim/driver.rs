@@ -135,7 +135,7 @@ impl Driver {
         let Some(replica) = self.world.hosts[host].replica() else { return };
         for own in replica.own_writes(now) {
             self.programs.evictions.on_own_write(&mut self.world, host, &own);
-            self.world.probes.reached_if(Probe::Anchored, own == OwnWrite::Anchor);
+            self.world.probes.reached_if(Probe::HeadSigned, own == OwnWrite::SignedHead);
             self.world.probes.reached_if(Probe::SettledByVote, matches!(own, OwnWrite::Vote(_)));
             let documents =
                 self.world.hosts[host].replica().map(|replica| replica.documents_of(&own, now)).unwrap_or_default();

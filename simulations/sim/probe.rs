@@ -87,8 +87,8 @@ probes! {
     ChangesSummed, "a merge adds up the changes of a number";
     ChangesMerged, "a merge combines changes of different keys";
     PartitionReported, "the report about a planned partition is checked";
-    Anchored, "a node publishes a signed anchor of its audit";
-    AuditProven, "the audit on a disk matches its anchors";
+    HeadSigned, "a node publishes the signed head of its audit";
+    AuditProven, "the audit on a disk matches its signed heads";
     VotersChanged, "the set of voters changes";
     Decided, "the voters answer a request about a lock";
     NoQuorum, "a request is refused because there is no quorum";

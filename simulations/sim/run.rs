@@ -182,8 +182,8 @@ impl Simulation {
         let agreed_at = nodes_agree(world).then(|| clocks(world));
         self.run_until(self.driver.world.now_us + 1_500_000);
         // Wait for late changes. A disk that was slow may still be busy with an old write. Writes of a frozen replica
-        // arrive only by catch-up, so the other nodes may have agreed without them. A new audit anchor may still be in
-        // flight. Its arrival changes the clocks.
+        // arrive only by catch-up, so the other nodes may have agreed without them. A new signed head of an audit may
+        // still be in flight. Its arrival changes the clocks.
         let is_settled = |driver: &Driver| {
             let may_differ = driver.world.divergence_is_planned() || Some(clocks(&driver.world)) != agreed_at;
             let is_busy = disks_write(&driver.world) || Acting::actors_are_busy(&driver.world);

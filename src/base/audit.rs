@@ -34,7 +34,7 @@ named! {
         Undone = 10 => "undone",
         /// An incident, such as damage, a fork or a wrong clock.
         Damage = 11 => "damage",
-        /// Old records were removed, up to an anchor.
+        /// Old records were removed, up to a signed head.
         Retained = 12 => "retained",
         /// A conflict stayed open for too long, so the node took the action that the policy defines for this case.
         Escalated = 13 => "escalated",

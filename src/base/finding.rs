@@ -1,4 +1,4 @@
-//! The result of checking a chain: which faults it has, and which records its anchors prove.
+//! The result of checking a chain: which faults it has, and which records its signed heads prove.
 
 use serde::{Deserialize, Serialize};
 
@@ -84,28 +84,28 @@ pub enum Finding {
         /// What is wrong.
         error: String,
     },
-    /// The anchored record and all later ones are missing.
+    /// The signed record and all later ones are missing.
     #[error(
-        "the end of the chain is missing: record {anchored} is anchored, but {}{}",
+        "the end of the chain is missing: record {anchored} is signed, but {}{}",
         ends(.stored), explained(.started)
     )]
     Truncated {
         /// The index of the last stored record.
         stored: Option<u64>,
-        /// The index that the anchor names.
+        /// The index that the signed head names.
         anchored: u64,
         /// The record of a restart that may explain this.
         started: Option<u64>,
     },
-    /// A record differs from its anchor.
+    /// A record differs from its signed head.
     #[error(
-        "record {anchored} differs from its anchor: {} were rewritten{}",
+        "record {anchored} differs from its signed head: {} were rewritten{}",
         stretch(.after), explained(.started)
     )]
     Rewritten {
         /// The last record that is still proven.
         after: Option<u64>,
-        /// The index that the anchor names.
+        /// The index that the signed head names.
         anchored: u64,
         /// The record of a restart that may explain this.
         started: Option<u64>,
@@ -119,10 +119,10 @@ pub enum Finding {
         /// The position of the record in its chain.
         index: u64,
     },
-    /// An anchor was not signed by the node of the chain.
-    #[error("an anchor of record {index} was not signed by the chain's node: find out who provided this anchor")]
+    /// The signature of a head is not from the node of the chain.
+    #[error("a head at record {index} was not signed by the chain's node: find out who provided it")]
     RefusedAnchor {
-        /// The index that the anchor names.
+        /// The index that the signed head names.
         index: u64,
     },
 }
@@ -165,16 +165,17 @@ pub struct Report {
     pub base: Option<u64>,
     /// The index of the last row.
     pub last: Option<u64>,
-    /// The number of anchors that match the chain.
+    /// The number of signed heads that match the chain.
     pub anchors: u64,
-    /// The number of anchors that are older than the base. They cannot be checked, because their records were removed.
+    /// The number of signed heads that are older than the base. They cannot be checked, because their records were
+    /// removed.
     pub anchors_before_base: u64,
-    /// The index of the newest anchored record, if this copy of the chain is too old to contain it. If a node's own
-    /// chain lacks an anchored record, the report has a finding instead.
+    /// The index of the newest signed record, if this copy of the chain is too old to contain it. If a node's own chain
+    /// lacks a signed record, the report has a finding instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub later: Option<u64>,
-    /// The ranges of proven records. A record is proven if an unbroken series of hashes links it to a matching anchor.
-    /// All other records may have been changed.
+    /// The ranges of proven records. A record is proven if an unbroken series of hashes links it to a matching signed
+    /// head. All other records may have been changed.
     pub proven: Vec<Span>,
     /// The faults that the check found.
     pub findings: Vec<Finding>,
@@ -188,7 +189,7 @@ impl Report {
         self.findings.is_empty()
     }
 
-    /// Returns true if an anchor proves the record `index`.
+    /// Returns true if a signed head proves the record `index`.
     pub fn proves(&self, index: u64) -> bool {
         self.proven.iter().any(|span| span.first <= index && index <= span.last)
     }
@@ -211,9 +212,9 @@ mod tests {
         let cut = |stored| Finding::Truncated { stored, anchored: 80, started: None }.to_string();
         assert_eq!(
             cut(Some(79)),
-            "the end of the chain is missing: record 80 is anchored, but the last record here is 79"
+            "the end of the chain is missing: record 80 is signed, but the last record here is 79"
         );
-        assert_eq!(cut(None), "the end of the chain is missing: record 80 is anchored, but there are no records");
+        assert_eq!(cut(None), "the end of the chain is missing: record 80 is signed, but there are no records");
         let anew = |after| Finding::Rewritten { after, anchored: 8, started: None }.to_string();
         assert!(anew(Some(3)).contains("the records after record 3 were rewritten"), "{}", anew(Some(3)));
         assert!(anew(None).contains("the records up to it were rewritten"), "{}", anew(None));

@@ -24,7 +24,7 @@ use crate::{input, time};
 ///
 /// Each node records the conflicts that it found, how they were resolved, and who changed policies and members. The
 /// records form a chain. Each node signs the newest record of its chain, and the other nodes store this signature.
-/// Such a signature is called an anchor. Anchors reveal if somebody changes a record later.
+/// These signed heads reveal if somebody changes a record later.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -34,7 +34,7 @@ Examples:
   folkmoot history audit ls --kind resolved,undone --actor alice --from -2h
   folkmoot history audit verify                        # check this node's chain
   folkmoot history audit export > n1.jsonl
-  folkmoot history audit verify n1.jsonl --api n2:7117  # check n1's chain against the anchors of n2
+  folkmoot history audit verify n1.jsonl --api n2:7117  # check n1's chain against what n2 has
   folkmoot history audit verify n1.jsonl --complete    # also fail if the newest records are missing
   folkmoot history audit patterns                      # the fields with the most conflicts
 
@@ -85,7 +85,7 @@ pub enum AuditCommand {
     },
     /// Look for records that were deleted, edited, reordered or cut off
     Verify {
-        /// A file with an exported chain. The check uses both the file's anchors and the node's anchors [default: check
+        /// A file with an exported chain. The check uses the signed heads of both the file and the node [default: check
         /// the node's own chain]
         file: Option<PathBuf>,
         /// Do not contact a node. The check then proves only that the file is consistent. Its author could have
@@ -95,8 +95,8 @@ pub enum AuditCommand {
         /// Read the imported audit of another node, given by its id
         #[arg(long, conflicts_with = "file")]
         node: Option<String>,
-        /// Fail if the chain ends before its newest known anchor. Without this option, an older copy of the chain is
-        /// accepted
+        /// Fail if the chain ends before its newest known signed head. Without this option, an older copy of the chain
+        /// is accepted
         #[arg(long, conflicts_with = "offline")]
         complete: bool,
     },
@@ -113,7 +113,7 @@ pub enum AuditCommand {
         #[arg(long, value_name = "N", default_value_t = 100)]
         limit: u64,
     },
-    /// Write a chain to stdout as JSON lines, with its anchors
+    /// Write a chain to stdout as JSON lines, with its signed heads
     Export {
         /// Read the imported audit of another node, given by its id
         #[arg(long)]

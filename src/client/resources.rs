@@ -398,7 +398,7 @@ resources! {
         list(query: &AuditQuery) -> AuditPage = GET "/v1/audit" query;
         /// Verifies the node's own chain, or one that it imported.
         verify(node: Option<String>) -> AuditReport = GET "/v1/audit/verify" json!({ "node": node });
-        /// Returns the anchors that this node stores, from all members.
+        /// Returns the signed heads that this node stores, from all members.
         anchors -> AuditAnchors = GET "/v1/audit/anchors";
         /// Finds patterns in the conflicts between `period.since_ms` and `period.until_ms`.
         patterns(period: &AuditQuery) -> Patterns = GET "/v1/audit/patterns" period;

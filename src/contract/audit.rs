@@ -70,14 +70,14 @@ pub struct AuditAnchor {
     pub index: u64,
     /// The time of the signature, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// The anchor with its signature, in hex.
+    /// The head with its signature, in hex.
     pub anchor: String,
 }
 
 /// Signed statements about the ends of audit chains.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AuditAnchors {
-    /// One entry for each anchor.
+    /// One entry for each signed head.
     pub items: Vec<AuditAnchor>,
 }
 
@@ -107,10 +107,10 @@ pub struct AuditImported {
     pub node: String,
     /// The number of imported records.
     pub records: u64,
-    /// The number of imported anchors.
+    /// The number of imported signed heads.
     pub anchors: usize,
     /// The ranges of records that a signature proves.
     pub proven: Vec<Span>,
-    /// The index of the newest anchored record. It is set only if the imported chain ends before that record.
+    /// The index of the newest signed record. It is set only if the imported chain ends before that record.
     pub later: Option<u64>,
 }

@@ -1,6 +1,6 @@
-//! Checks that a node's disk has the audit that the node signed. The audit matches all of its anchors, including the
-//! copies on other nodes. No record up to the last anchor is missing, edited or moved. A conflict that lasts is
-//! reported once, even across restarts.
+//! Checks that a node's disk has the audit that the node signed. The audit matches all of its signed heads, including
+//! the copies on other nodes. No record up to the last signed head is missing, edited or moved. A conflict that lasts
+//! is reported once, even across restarts.
 //!
 //! The caller must leave out disks that lost or changed data, hosts that were cloned, and members that lie.
 
@@ -10,11 +10,11 @@ use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::keys::Keys;
 use folkmoot_core::history::audit::row::own_range;
-use folkmoot_core::history::audit::{Anchor, Kind, RecordRef, Report, verify};
+use folkmoot_core::history::audit::{Kind, RecordRef, Report, SignedHead, verify};
 
 use super::{Verdict, wrong};
 
-/// Checks the audit rows of `node` against its anchors. The anchors come from `holders`.
+/// Checks the audit rows of `node` against the signed heads that `holders` have.
 pub fn check<'a>(
     node: NodeId,
     keys: &dyn Keys,
@@ -27,12 +27,13 @@ pub fn check<'a>(
     if verdict.is_err() {
         return Err(verdict);
     }
-    let mut anchors: Vec<Anchor> = holders.flat_map(|holder| holder.audit().anchors().of(&node)).copied().collect();
-    anchors.sort_by_key(|anchor| (anchor.index, anchor.hash));
-    anchors.dedup();
-    let report = verify(node, own, &anchors, &|node, message, signature| keys.verify(node, message, signature));
+    let mut signed_heads: Vec<SignedHead> =
+        holders.flat_map(|holder| holder.audit().signed_heads().of(&node)).copied().collect();
+    signed_heads.sort_by_key(|signed_head| (signed_head.index, signed_head.hash));
+    signed_heads.dedup();
+    let report = verify(node, own, &signed_heads, &|node, message, signature| keys.verify(node, message, signature));
     match report.findings.first() {
-        Some(finding) => Err(wrong("audit", format!("{finding} ({} anchors)", anchors.len()))),
+        Some(finding) => Err(wrong("audit", format!("{finding} ({} signed heads)", signed_heads.len()))),
         None => Ok(report),
     }
 }

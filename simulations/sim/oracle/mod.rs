@@ -15,7 +15,7 @@
 //! | a node shows what the reference model of merges allows | [`laws`] |
 //! | at every step, each index equals a full scan | [`indexes`] |
 //! | a past state is the join of the ops that are stamped up to its time | [`past`] |
-//! | the audit on a disk matches its anchors | [`audit`] |
+//! | the audit on a disk matches its signed heads | [`audit`] |
 //! | one holder for each token, one set of voters for each version, one value for each ballot | [`locks`] |
 //! | the decisions of a quorum form one history, and nodes read only decided values | [`decisions`] |
 //! | only one host runs a VM: the one that a quorum chose | [`vms`] |

@@ -1,15 +1,15 @@
-//! `history audit verify`: checks a chain against the anchors that a node knows. It can check the node's own chain, an
-//! imported chain, or a chain in a file.
+//! `history audit verify`: checks a chain against the signed heads that a node knows. It can check the node's own
+//! chain, an imported chain, or a chain in a file.
 //!
-//! A node's own chain must extend to its newest anchor. A file or an imported chain may end before the newest anchor.
-//! Such a chain is accepted, but the output says which records are missing.
+//! A node's own chain must extend to its newest signed head. A file or an imported chain may end before the newest
+//! signed head. Such a chain is accepted, but the output says which records are missing.
 
 use std::path::Path;
 
 use folkmoot_client::Client;
 use folkmoot_contract::AuditReport;
 use folkmoot_core::engine::keys::verify_signature;
-use folkmoot_core::history::audit::{Anchor, ImportError, Imported, Report, import};
+use folkmoot_core::history::audit::{ImportError, Imported, Report, SignedHead, import};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, many, word};
 use serde::Serialize;
@@ -31,10 +31,10 @@ struct VerifiedReport {
 pub(super) async fn held(client: &Client, node: Option<String>, complete: bool, output: Output) -> Result<(), Error> {
     let AuditReport { mut verified, messages } = client.audit().verify(node).await?;
     let mut messages: Vec<String> = messages.iter().map(|finding| word(finding).into_owned()).collect();
-    let Report { records, base, last, anchors, later, proven, .. } = &verified.now;
+    let Report { records, base, last, anchors: signed_heads, later, proven, .. } = &verified.now;
     // `at_start` is set only in the report on a node's own chain.
-    let whose = if verified.at_start.is_none() { AnchorSource::Asked } else { AnchorSource::Own };
-    let proof = Proof { whose, upto: proven.iter().map(|span| span.last).max(), anchors: *anchors };
+    let whose = if verified.at_start.is_none() { SignedHeadSource::Asked } else { SignedHeadSource::Own };
+    let proof = Proof { whose, upto: proven.iter().map(|span| span.last).max(), signed_heads: *signed_heads };
     let mut whole = format!("{}, no errors found; {}", many(*records, "record"), proof.words(*last));
     match *later {
         Some(later) if complete => messages.push(unfinished(last.or(*base), later)),
@@ -44,26 +44,26 @@ pub(super) async fn held(client: &Client, node: Option<String>, complete: bool, 
     let complete = later.is_none();
     verified.whole &= messages.is_empty();
     let report = AuditReport { verified, messages: messages.clone() };
-    let held = VerifiedReport { report, complete, proven_to: proof.upto, anchors_from: whose.name(proof.anchors) };
+    let held = VerifiedReport { report, complete, proven_to: proof.upto, anchors_from: whose.name(proof.signed_heads) };
     report_on(&held, &messages, whole, output)
 }
 
-/// The source of the anchors.
+/// The source of the signed heads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AnchorSource {
+enum SignedHeadSource {
     /// No node was asked.
     Nobody,
-    /// The anchors come from the disk of the node that wrote the chain. Anybody who can change the chain on this disk
-    /// can also change the anchors.
+    /// The signed heads come from the disk of the node that wrote the chain. Anybody who can change the chain on this
+    /// disk can also change the signed heads.
     Own,
-    /// The anchors come from another node.
+    /// The signed heads come from another node.
     Asked,
 }
 
-impl AnchorSource {
-    fn name(self, anchors: u64) -> &'static str {
+impl SignedHeadSource {
+    fn name(self, signed_heads: u64) -> &'static str {
         match self {
-            _ if anchors == 0 => "nobody",
+            _ if signed_heads == 0 => "nobody",
             Self::Nobody => "nobody",
             Self::Own => "its own disk",
             Self::Asked => "another node",
@@ -71,57 +71,57 @@ impl AnchorSource {
     }
 }
 
-/// Describes which part of a chain is proven by anchors.
+/// Describes which part of a chain is proven by signed heads.
 #[derive(Clone, Copy, Debug)]
 struct Proof {
-    whose: AnchorSource,
-    /// The last record that an anchor proves.
+    whose: SignedHeadSource,
+    /// The last record that a signed head proves.
     upto: Option<u64>,
-    anchors: u64,
+    signed_heads: u64,
 }
 
 impl Proof {
     /// Explains how much of the chain is proven. `last` is the index of its last record.
     fn words(self, last: Option<u64>) -> String {
-        let Some(upto) = self.upto.filter(|_| self.anchors > 0 && self.whose != AnchorSource::Nobody) else {
+        let Some(upto) = self.upto.filter(|_| self.signed_heads > 0 && self.whose != SignedHeadSource::Nobody) else {
             let why = match self.whose {
-                AnchorSource::Nobody => "without anchors from another node,",
-                AnchorSource::Own => "no record is anchored yet, so",
-                AnchorSource::Asked => "the node knows no anchor of this audit, so",
+                SignedHeadSource::Nobody => "without signed heads from another node,",
+                SignedHeadSource::Own => "no record is signed yet, so",
+                SignedHeadSource::Asked => "the node knows no signed head of this audit, so",
             };
             return format!(
                 "{why} this proves only that the chain is consistent: its author could have rewritten all of it"
             );
         };
-        let anchors = many(self.anchors, "anchor");
+        let signed_heads = many(self.signed_heads, "signed head");
         let held = match self.whose {
-            AnchorSource::Own => "from the disk of the same node. The owner of that disk could have replaced them",
-            AnchorSource::Asked | AnchorSource::Nobody => "that another node keeps",
+            SignedHeadSource::Own => "from the disk of the same node. The owner of that disk could have replaced them",
+            SignedHeadSource::Asked | SignedHeadSource::Nobody => "that another node keeps",
         };
         let rest =
-            last.filter(|last| *last > upto).map(|last| format!("; records {} to {last} are not anchored", upto + 1));
-        format!("proven up to record {upto} by {anchors} {held}{}", rest.unwrap_or_default())
+            last.filter(|last| *last > upto).map(|last| format!("; records {} to {last} are not signed", upto + 1));
+        format!("proven up to record {upto} by {signed_heads} {held}{}", rest.unwrap_or_default())
     }
 }
 
-/// The id of the node that was asked, and all anchors that it knows.
+/// The id of the node that was asked, and all signed heads that it knows.
 #[derive(Debug, Default)]
 pub(super) struct Known {
     node: Option<String>,
-    anchors: Vec<Anchor>,
+    signed_heads: Vec<SignedHead>,
 }
 
 pub(super) async fn known(client: &Client) -> Result<Known, Error> {
     let cluster = client.cluster_view().await?;
     let held = client.audit().anchors().await?.items;
-    let anchors = held.iter().filter_map(|held| Anchor::from_hex(&held.anchor).ok()).collect();
-    Ok(Known { node: Some(cluster.node), anchors })
+    let signed_heads = held.iter().filter_map(|held| SignedHead::from_hex(&held.anchor).ok()).collect();
+    Ok(Known { node: Some(cluster.node), signed_heads })
 }
 
 /// Verifies an exported chain.
 pub(super) fn file(file: &Path, known: &Known, complete: bool, output: Output) -> Result<(), Error> {
     let exported = input::file(file)?;
-    match import(exported.lines(), &known.anchors, &verify_signature, &mut |_| {}) {
+    match import(exported.lines(), &known.signed_heads, &verify_signature, &mut |_| {}) {
         Ok(imported) => sound(file, &imported, known, complete, output),
         Err(error @ (ImportError::Malformed { line: 1, .. } | ImportError::Order { line: 1, .. })) => {
             Err(Error::Usage(format!("{} is not an exported audit: {error}", file.display())))
@@ -144,9 +144,9 @@ fn sound(file: &Path, imported: &Imported, known: &Known, complete: bool, output
     if let Some(later) = report.later {
         whole = format!("{whole}\n{}", goes_on(last, later));
         lacks = Some(unfinished(last, later));
-    } else if proof.anchors == 0 {
+    } else if proof.signed_heads == 0 {
         lacks = Some(
-            "the node knows no anchor of this audit, so it cannot tell whether records are missing at the end"
+            "the node knows no signed head of this audit, so it cannot tell whether records are missing at the end"
                 .to_owned(),
         );
     }
@@ -154,39 +154,37 @@ fn sound(file: &Path, imported: &Imported, known: &Known, complete: bool, output
     let messages: Vec<String> = messages.collect();
     let report = json!({
         "whole": messages.is_empty(), "node": node, "records": report.records, "proven": report.proven, "last": last,
-        "later": report.later, "complete": lacks.is_none(), "anchors_of_others": proof.anchors,
-        "proven_to": proof.upto, "anchors_from": proof.whose.name(proof.anchors),
+        "later": report.later, "complete": lacks.is_none(), "anchors_of_others": proof.signed_heads,
+        "proven_to": proof.upto, "anchors_from": proof.whose.name(proof.signed_heads),
         "says": messages,
     });
     report_on(&report, &messages, whole, output)
 }
 
-/// Compares a file with the anchors of the node that was asked. The anchors in the file do not count, because the
-/// author of the file could have changed them, too.
+/// Compares a file with the signed heads of the node that was asked. The signed heads in the file do not count, because
+/// the author of the file could have changed them, too.
 fn proof_of(imported: &Imported, known: &Known) -> Proof {
     let last = imported.head.map(|head| head.index);
-    let meets = |anchor: &&Anchor| anchor.node == imported.node && Some(anchor.index) <= last;
-    // Skip an anchor if its record comes before the start of the file. Such an anchor cannot be checked.
-    let proven = known.anchors.iter().filter(meets).map(|anchor| anchor.index);
+    let meets = |signed_head: &&SignedHead| signed_head.node == imported.node && Some(signed_head.index) <= last;
+    // Skip a signed head if its record comes before the start of the file. It cannot be checked.
+    let proven = known.signed_heads.iter().filter(meets).map(|signed_head| signed_head.index);
     let proven: Vec<u64> = proven.filter(|index| imported.report.proves(*index)).collect();
     let whose = match &known.node {
-        None => AnchorSource::Nobody,
-        Some(asked) if *asked == imported.node.to_string() => AnchorSource::Own,
-        Some(_) => AnchorSource::Asked,
+        None => SignedHeadSource::Nobody,
+        Some(asked) if *asked == imported.node.to_string() => SignedHeadSource::Own,
+        Some(_) => SignedHeadSource::Asked,
     };
-    Proof { whose, upto: proven.iter().copied().max(), anchors: proven.len() as u64 }
+    Proof { whose, upto: proven.iter().copied().max(), signed_heads: proven.len() as u64 }
 }
 
 fn goes_on(last: Option<u64>, later: u64) -> String {
     let rest = after(last);
-    format!(
-        "Later anchors exist, up to record {later}, but {rest} are missing here. To make this an error, use --complete"
-    )
+    format!("Record {later} is signed, but {rest} are missing here. To make this an error, use --complete")
 }
 
 fn unfinished(last: Option<u64>, later: u64) -> String {
     format!(
-        "record {later} is anchored, but {} are missing: this export is older, or somebody removed its end",
+        "record {later} is signed, but {} are missing: this export is older, or somebody removed its end",
         after(last)
     )
 }
@@ -212,24 +210,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_report_claims_only_what_the_anchors_prove() {
-        let words = |whose, upto, anchors| Proof { whose, upto, anchors }.words(Some(9));
+    fn the_report_claims_only_what_the_signed_heads_prove() {
+        let words = |whose, upto, signed_heads| Proof { whose, upto, signed_heads }.words(Some(9));
         assert_eq!(
-            words(AnchorSource::Asked, Some(7), 2),
-            "proven up to record 7 by 2 anchors that another node keeps; records 8 to 9 are not anchored"
+            words(SignedHeadSource::Asked, Some(7), 2),
+            "proven up to record 7 by 2 signed heads that another node keeps; records 8 to 9 are not signed"
         );
-        assert_eq!(words(AnchorSource::Asked, Some(9), 1), "proven up to record 9 by 1 anchor that another node keeps");
-        assert!(words(AnchorSource::Own, Some(9), 1).contains("from the disk of the same node"));
+        assert_eq!(
+            words(SignedHeadSource::Asked, Some(9), 1),
+            "proven up to record 9 by 1 signed head that another node keeps"
+        );
+        assert!(words(SignedHeadSource::Own, Some(9), 1).contains("from the disk of the same node"));
         for unproven in [
-            words(AnchorSource::Nobody, None, 0),
-            words(AnchorSource::Own, None, 0),
-            words(AnchorSource::Asked, None, 0),
+            words(SignedHeadSource::Nobody, None, 0),
+            words(SignedHeadSource::Own, None, 0),
+            words(SignedHeadSource::Asked, None, 0),
         ] {
             assert!(
                 unproven.contains("only that the chain is consistent") && !unproven.contains("proven"),
                 "{unproven}"
             );
         }
-        assert!(words(AnchorSource::Nobody, None, 0).starts_with("without anchors from another node"));
+        assert!(words(SignedHeadSource::Nobody, None, 0).starts_with("without signed heads from another node"));
     }
 }

@@ -7,7 +7,7 @@ use folkmoot_core::engine::audit::{ChainImportError, Verified};
 use folkmoot_core::history::audit::export::ExportError;
 use folkmoot_core::history::audit::mark::ROLLBACK_KINDS;
 use folkmoot_core::history::audit::survey::Patterns;
-use folkmoot_core::history::audit::{Anchor, Imported, Page, Query, Window, rollback_points};
+use folkmoot_core::history::audit::{Imported, Page, Query, SignedHead, Window, rollback_points};
 
 use crate::Broken;
 use crate::data::DataNode;
@@ -59,7 +59,7 @@ impl Audit {
         self.audited(node, |replica, id| replica.audit().page(id, query))
     }
 
-    /// Checks an audit against its anchors. Uses all anchors that this node knows.
+    /// Checks an audit against its signed heads. Uses all signed heads that this node knows.
     pub fn verify(&self, node: Option<&str>) -> Result<Verified, AuditError> {
         self.audited(node, |replica, id| replica.audit().verify(id))
     }
@@ -83,7 +83,7 @@ impl Audit {
         Ok((points.collect(), page.next))
     }
 
-    /// An audit as JSON lines, with its known anchors.
+    /// An audit as JSON lines, with its known signed heads.
     pub fn export(&self, node: Option<&str>) -> Result<Vec<String>, AuditError> {
         Ok(self.audited(node, |replica, id| replica.audit().export(id))??)
     }
@@ -93,14 +93,14 @@ impl Audit {
         Ok(self.node.inner.with_replica(|replica, now| replica.import_audit(text, now))??)
     }
 
-    /// Returns the known anchors of `node`. If `node` is `None`, returns the anchors of all nodes.
-    pub fn anchors(&self, node: Option<&str>) -> Result<Vec<Anchor>, AuditError> {
+    /// Returns the known signed heads of `node`. If `node` is `None`, returns the signed heads of all nodes.
+    pub fn signed_heads(&self, node: Option<&str>) -> Result<Vec<SignedHead>, AuditError> {
         let id = node.map(str::parse::<NodeId>).transpose()?;
         let replica = self.node.inner.replica.read();
-        let anchors = replica.audit().anchors();
+        let signed_heads = replica.audit().signed_heads();
         Ok(match id {
-            Some(id) => anchors.of(&id).copied().collect(),
-            None => anchors.iter().copied().collect(),
+            Some(id) => signed_heads.of(&id).copied().collect(),
+            None => signed_heads.iter().copied().collect(),
         })
     }
 }

@@ -6,7 +6,7 @@ use folkmoot_contract::{AuditAnchor, AuditAnchors, AuditImported, AuditPage, Aud
 use folkmoot_core::engine::audit::ChainImportError;
 use folkmoot_core::history::audit;
 use folkmoot_core::history::audit::patterns::Patterns;
-use folkmoot_core::history::audit::{Anchor, ImportError, Imported, Query, RecordLine, Report, Window};
+use folkmoot_core::history::audit::{ImportError, Imported, Query, RecordLine, Report, SignedHead, Window};
 use folkmoot_node::{AuditError, Node};
 
 use crate::http::body::JSON_LINES;
@@ -43,16 +43,16 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/audit/verify", "verifyAudit", verify)
         .for_admins()
         .description(
-            "Checks the audit against all anchors that this node knows: were records deleted, edited, reordered or \
-             cut off? An imported audit may be older than the newest anchor. This is not an error. In that case, \
-             `now.later` names the newer anchor.",
+            "Checks the audit against all signed heads that this node knows: were records deleted, edited, reordered \
+             or cut off? An imported audit may be older than the newest signed head. This is not an error. In that \
+             case, `now.later` names the newer one.",
         )
         .takes(&[&NODE])
         .problems(&[Kind::NotFound]);
-    api.on("GET /v1/audit/anchors", "listAuditAnchors", anchors)
+    api.on("GET /v1/audit/anchors", "listAuditAnchors", signed_heads)
         .for_admins()
         .description(
-            "Lists anchors: signed heads of audits. They prove later that nobody changed an audit. Ask several nodes.",
+            "Lists the signed heads of audits. They prove later that nobody changed an audit. Ask several nodes.",
         )
         .takes(&[&NODE])
         .problems(&[Kind::NotFound]);
@@ -71,15 +71,15 @@ pub(crate) fn operations(api: &mut Operations) {
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/audit/export", "exportAudit", export)
         .for_admins()
-        .description("Exports the whole audit as JSON lines. The export includes all known anchors of this audit.")
+        .description("Exports the whole audit as JSON lines, with all of its signed heads that this node knows.")
         .takes(&[&NODE])
         .gives_as(JSON_LINES, TEXT)
         .problems(&[Kind::NotFound, Kind::BadAudit]);
     api.on("POST /v1/audit/import", "importAudit", import)
         .for_admins()
         .description(
-            "Imports the exported audit of another node. It is refused if a line is invalid or an anchor contradicts \
-             it.",
+            "Imports the exported audit of another node. It is refused if a line is invalid or a signed head \
+             contradicts it.",
         )
         .accepts(&[(JSON_LINES, TEXT)])
         .problems(&[Kind::BadAudit, Kind::AuditTampered, Kind::AuditHeld]);
@@ -181,9 +181,9 @@ async fn verify(req: ApiRequest) -> HandlerResult<AuditReport> {
     Ok(AuditReport { verified, messages })
 }
 
-async fn anchors(req: ApiRequest) -> HandlerResult<AuditAnchors> {
-    let anchors = req.node.audit().anchors(req.params.text(&NODE))?;
-    Ok(AuditAnchors { items: anchors.into_iter().map(anchor_of).collect() })
+async fn signed_heads(req: ApiRequest) -> HandlerResult<AuditAnchors> {
+    let signed_heads = req.node.audit().signed_heads(req.params.text(&NODE))?;
+    Ok(AuditAnchors { items: signed_heads.into_iter().map(signed_head_of).collect() })
 }
 
 async fn patterns(req: ApiRequest) -> HandlerResult<Patterns> {
@@ -205,10 +205,10 @@ async fn export(req: ApiRequest) -> HandlerResult {
 }
 
 async fn import(req: ApiRequest) -> HandlerResult<AuditImported> {
-    let Imported { node, anchors, report, .. } = req.node.audit().import(req.received()?.text()?)?;
+    let Imported { node, signed_heads, report, .. } = req.node.audit().import(req.received()?.text()?)?;
     let Report { records, proven, later, .. } = report;
-    let (node, anchors) = (node.to_string(), anchors.len());
-    Ok(AuditImported { node, records, anchors, proven, later })
+    let (node, signed_heads) = (node.to_string(), signed_heads.len());
+    Ok(AuditImported { node, records, anchors: signed_heads, proven, later })
 }
 
 impl From<AuditError> for Problem {
@@ -235,13 +235,13 @@ impl From<AuditError> for Problem {
 fn refused_for(error: &ImportError) -> Kind {
     match error {
         ImportError::Malformed { line: 1, .. } | ImportError::Order { line: 1, .. } => Kind::BadAudit,
-        ImportError::Long { .. } | ImportError::ManyAnchors { .. } => Kind::BadAudit,
+        ImportError::Long { .. } | ImportError::ManySignedHeads { .. } => Kind::BadAudit,
         ImportError::Own | ImportError::NotBeyond { .. } => Kind::AuditHeld,
         ImportError::Malformed { .. }
         | ImportError::Order { .. }
         | ImportError::Edited { .. }
         | ImportError::Found { .. }
-        | ImportError::ForeignAnchor { .. }
+        | ImportError::ForeignSignedHead { .. }
         | ImportError::WrongEnd { .. }
         | ImportError::CutShort { .. }
         | ImportError::Contradicts { .. } => Kind::AuditTampered,
@@ -249,9 +249,9 @@ fn refused_for(error: &ImportError) -> Kind {
     }
 }
 
-fn anchor_of(anchor: Anchor) -> AuditAnchor {
-    let Anchor { node, index, at_ms, .. } = anchor;
-    AuditAnchor { node: node.to_string(), index, at_ms, anchor: anchor.to_hex() }
+fn signed_head_of(signed_head: SignedHead) -> AuditAnchor {
+    let SignedHead { node, index, at_ms, .. } = signed_head;
+    AuditAnchor { node: node.to_string(), index, at_ms, anchor: signed_head.to_hex() }
 }
 
 #[cfg(test)]

@@ -50,15 +50,15 @@ async fn every_node_records_a_conflict_and_a_changed_record_is_detected() {
     goes_on(&cluster, &early).await;
 }
 
-/// Each node's chain is complete. The other node's anchor reveals a single changed byte in it.
+/// Each node's chain is complete. The other node's signed head reveals a single changed byte in it.
 async fn verifies(cluster: &Cluster) {
     let (first, second) = (&cluster[0].http.base, &cluster[1].http.base);
-    until("an anchor of the first node at the second", Duration::from_secs(30), async || {
-        let anchors = cluster[1].http.get(&format!("/v1/audit/anchors?node={}", cluster[0].id())).await.ok();
-        if anchors["items"].as_array().is_some_and(|items| !items.is_empty()) {
+    until("a signed head of the first node at the second", Duration::from_secs(30), async || {
+        let signed_heads = cluster[1].http.get(&format!("/v1/audit/anchors?node={}", cluster[0].id())).await.ok();
+        if signed_heads["items"].as_array().is_some_and(|items| !items.is_empty()) {
             Ok(())
         } else {
-            Err(anchors.to_string())
+            Err(signed_heads.to_string())
         }
     })
     .await;
@@ -101,7 +101,7 @@ async fn verifies(cluster: &Cluster) {
 }
 
 /// Checks an export that is older than the last records. It is valid up to its end, and the command says that later
-/// anchors exist.
+/// signed heads exist.
 async fn goes_on(cluster: &Cluster, early: &str) {
     let (first, second) = (&cluster[0].http.base, &cluster[1].http.base);
     let dir = tempfile::tempdir().unwrap();
@@ -110,15 +110,16 @@ async fn goes_on(cluster: &Cluster, early: &str) {
     let file = path.to_str().unwrap();
     let early = run(&["history", "audit", "verify", file, "--offline", "--json"], COMMAND).await.json();
     let last = early["last"].as_u64().unwrap();
-    until("an anchor newer than the export", Duration::from_secs(90), async || {
-        let anchors = cluster[1].http.get(&format!("/v1/audit/anchors?node={}", cluster[0].id())).await.ok();
-        let mut indexes = anchors["items"].as_array().into_iter().flatten().filter_map(|item| item["index"].as_u64());
-        if indexes.any(|index| index > last) { Ok(()) } else { Err(anchors.to_string()) }
+    until("a signed head newer than the export", Duration::from_secs(90), async || {
+        let signed_heads = cluster[1].http.get(&format!("/v1/audit/anchors?node={}", cluster[0].id())).await.ok();
+        let mut indexes =
+            signed_heads["items"].as_array().into_iter().flatten().filter_map(|item| item["index"].as_u64());
+        if indexes.any(|index| index > last) { Ok(()) } else { Err(signed_heads.to_string()) }
     })
     .await;
     let older = run(&["history", "audit", "verify", file, "--api", second], COMMAND).await;
     assert!(older.ok().contains(&format!("up to record {last}, no errors found")), "{older:?}");
-    assert!(older.stdout.contains("Later anchors exist"), "{older:?}");
+    assert!(older.stdout.contains("To make this an error, use --complete"), "{older:?}");
     let complete = run(&["history", "audit", "verify", file, "--complete", "--api", second], COMMAND).await;
     complete.failed(8);
     assert!(complete.stdout.contains(&format!("the records after {last} are missing")), "{complete:?}");

@@ -154,7 +154,7 @@ async fn merged_changes_restore_each_time_and_a_torn_or_missing_file_is_named() 
     for n in 0..10 {
         states.push(put_and_ship(&node, &dir, &format!("notes/{n}")).await);
     }
-    // Soon after its start, a node publishes the anchor of its audit.
+    // Soon after its start, a node publishes the signed head of its audit.
     node.http.shows(&format!("/v1/docs/members/{}", node.id()), |it| it["fields"]["audit"].is_string()).await;
     put_and_ship(&node, &dir, "other/a").await;
     eventually("the merge", async || changes(&dir), |files| files.len() <= 8).await;

@@ -182,7 +182,7 @@ impl Audit {
         self.record(about(self.entry(Kind::Resolved, cx.now), conflict).detail(present(detail)), cx);
     }
 
-    /// Every member records this change. If each of them anchored its record, one join would cause a write at every
+    /// Every member records this change. If each of them signed its record, one join would cause a write at every
     /// member. So only the voters do, the member itself, and the node that made the change.
     pub(in crate::engine) fn record_member(
         &mut self,

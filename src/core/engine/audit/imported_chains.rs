@@ -6,7 +6,7 @@ use super::rows::Rows;
 use crate::clock::NodeId;
 use crate::history::audit::archive::{Archive, range_of};
 use crate::history::audit::row::{BASE_KEY, imported_key, key_of, split_imported};
-use crate::history::audit::{Anchor, Check, ImportError, Imported};
+use crate::history::audit::{Check, ImportError, Imported, SignedHead};
 
 /// The maximum total size of all imported chains. They are kept in memory, like this node's own chain.
 pub const IMPORTED_BYTES_MAX: usize = 64 << 20;
@@ -64,7 +64,7 @@ impl ImportedChains {
     pub(super) fn import(
         &mut self,
         text: &str,
-        known: &[Anchor],
+        known: &[SignedHead],
         check: Check<'_>,
         rows: &mut Rows,
     ) -> Result<Imported, ChainImportError> {

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
-use super::anchors::{self, Anchors};
 use super::counts::Counts;
 use super::flood::Flood;
 use super::imported_chains::{ChainImportError, ImportedChains};
 use super::recorded_conflicts::{self, RecordedConflicts};
 use super::rows::Rows;
+use super::signed_heads::{self, SignedHeads};
 use super::tokens::RecordedTokens;
 use crate::engine::conflicts::Documents;
 use crate::engine::disk::salvage::Loss;
@@ -24,7 +24,7 @@ use crate::engine::rows::persist::{StoreWrite, Tree, WriteBatch};
 use crate::engine::{Mutant, Now};
 use crate::history::audit::chain::Appended;
 use crate::history::audit::row::{own_range, split_imported};
-use crate::history::audit::{Anchor, Chain, Check, Entry, Imported, Index, Kind, RecordRef, Report, verify};
+use crate::history::audit::{Chain, Check, Entry, Imported, Index, Kind, RecordRef, Report, SignedHead, verify};
 
 /// The maximum number of records to keep in memory and on disk. At 500 bytes each, they take about 32 MB. [`BYTES_MAX`]
 /// limits their total size.
@@ -32,8 +32,8 @@ pub const RECORDS_MAX: usize = 65_536;
 pub const BYTES_MAX: usize = 32 << 20;
 /// The maximum number of records that may wait for the disk. Further records are counted and dropped.
 pub const UNSTORED_MAX: u64 = 8_192;
-/// The number of new records after which the node signs an anchor, even if it does not publish the anchor. The node
-/// needs these anchors because it can delete old records only up to an anchor.
+/// The number of new records after which the node signs its head, even if it does not publish it. It needs these
+/// signatures because it can delete old records only up to a signed head.
 const MARK_RECORDS: u64 = 4_096;
 
 /// The audit log of this node.
@@ -46,7 +46,7 @@ pub struct Audit {
     pub(super) bytes: usize,
     pub(super) index: Index,
     pub(super) at_start: Report,
-    pub(super) anchors: Anchors,
+    pub(super) signed_heads: SignedHeads,
     pub(super) imported_chains: ImportedChains,
     pub(super) recorded_conflicts: RecordedConflicts,
     pub(super) tokens: RecordedTokens,
@@ -56,15 +56,15 @@ pub struct Audit {
     pub(super) awake: bool,
     /// The previous process may have left some changes unrecorded. True once this process has recorded them.
     pub(super) recalled: bool,
-    /// The earliest time to publish the next anchor, on the monotonic clock.
+    /// The earliest time to publish the next signed head, on the monotonic clock.
     pub(super) due_ms: u64,
-    /// The newest anchor that this node wrote to its member document. Other nodes may not have received it yet.
-    pub(super) published: Option<Anchor>,
-    /// The newest signed anchor, if it is not published yet.
-    pub(super) marked: Option<Anchor>,
-    /// The index of the newest record that makes an anchor due. `None` once an anchor covers it.
-    pub(super) awaits_anchor: Option<u64>,
-    /// The index of the newest record that has an anchor. An earlier process may have signed this anchor.
+    /// The newest signed head that this node wrote to its member document. Other nodes may not have received it yet.
+    pub(super) published: Option<SignedHead>,
+    /// The newest signed head, if it is not published yet.
+    pub(super) marked: Option<SignedHead>,
+    /// The index of the newest record that makes a signed head due. `None` once a signed head covers it.
+    pub(super) awaits_signed_head: Option<u64>,
+    /// The index of the newest record that has a signed head. An earlier process may have signed it.
     signed: u64,
     /// The newest index that is known to be on disk. `None` if there is none.
     stored: Option<u64>,
@@ -91,13 +91,13 @@ impl Audit {
         let check: Check<'_> = &|node, message, signature| keys.verify(node, message, signature);
         let (first, end) = own_range();
         let (mut records, mut imported) = (BTreeMap::new(), BTreeMap::new());
-        let (mut anchors, mut recorded_conflicts) = (Anchors::default(), RecordedConflicts::default());
+        let (mut signed_heads, mut recorded_conflicts) = (SignedHeads::default(), RecordedConflicts::default());
         for (key, row) in held {
             if key >= first && key < end {
                 records.insert(key, row);
-            } else if anchors::is_key(&key) {
-                // Ignore an anchor that does not decode. It proves nothing.
-                let _ = anchors.load(&row);
+            } else if signed_heads::is_key(&key) {
+                // Ignore a signed head that does not decode. It proves nothing.
+                let _ = signed_heads.load(&row);
             } else if recorded_conflicts::is_key(&key) {
                 // If a row does not decode, its conflict is recorded again.
                 let _ = recorded_conflicts.load(&key, &row);
@@ -107,14 +107,17 @@ impl Audit {
         }
         let mut index = Index::new(RECORDS_MAX);
         let (mut chain, _) = Chain::load(node, &records, check, |record| index.insert(record));
-        let own: Vec<Anchor> = anchors.of(&node).copied().collect();
+        let own: Vec<SignedHead> = signed_heads.of(&node).copied().collect();
         let at_start = verify(node, &records, &own, check);
-        own.iter().for_each(|anchor| chain.anchored(anchor));
+        own.iter().for_each(|signed_head| chain.note_signed(signed_head));
         Self {
             stored: chain.head().map(|head| head.index),
-            signed: own.last().map_or(0, |anchor| anchor.index).min(chain.head().map_or(0, |head| head.index)),
+            signed: own
+                .last()
+                .map_or(0, |signed_head| signed_head.index)
+                .min(chain.head().map_or(0, |head| head.index)),
             marked: None,
-            awaits_anchor: None,
+            awaits_signed_head: None,
             bytes: records.values().map(Vec::len).sum(),
             imported_chains: ImportedChains::load(node, imported, check),
             recorded_conflicts,
@@ -122,7 +125,7 @@ impl Audit {
             records,
             index,
             at_start,
-            anchors,
+            signed_heads,
             tokens: RecordedTokens::new(),
             flood: Flood::default(),
             counts: Counts::default(),
@@ -144,8 +147,8 @@ impl Audit {
     }
 
     /// The signed ends of chains that this node knows.
-    pub fn anchors(&self) -> &Anchors {
-        &self.anchors
+    pub fn signed_heads(&self) -> &SignedHeads {
+        &self.signed_heads
     }
 
     /// Statistics since the process started.
@@ -168,7 +171,7 @@ impl Audit {
             self.index.insert(&record);
             self.counts.record(record.kind);
         }
-        self.awaits_anchor = Some(appended.head.index);
+        self.awaits_signed_head = Some(appended.head.index);
         self.bytes += appended.row.bytes.len();
         if !skipped {
             self.rows.put(appended.row.key.clone(), appended.row.bytes.clone());
@@ -198,11 +201,14 @@ impl Audit {
 
     /// Imports the exported chain of another node.
     pub(in crate::engine) fn import(&mut self, text: &str, out: &mut Outbox) -> Result<Imported, ChainImportError> {
-        let known: Vec<Anchor> = self.anchors.iter().copied().collect();
+        let known: Vec<SignedHead> = self.signed_heads.iter().copied().collect();
         let check: Check<'_> = &|node, message, signature| self.keys.verify(node, message, signature);
         let imported = self.imported_chains.import(text, &known, check, &mut self.rows)?;
         let own = self.chain.node();
-        imported.anchors.iter().for_each(|anchor| self.anchors.hold(anchor, anchor.node == own, &mut self.rows));
+        imported
+            .signed_heads
+            .iter()
+            .for_each(|signed_head| self.signed_heads.hold(signed_head, signed_head.node == own, &mut self.rows));
         out.commit.touch();
         Ok(imported)
     }
@@ -226,13 +232,13 @@ impl Audit {
         self.append(&entry, cx);
     }
 
-    /// Like [`Audit::record`], but makes no anchor due. The next anchor covers the record.
+    /// Like [`Audit::record`], but makes no signed head due. The next signed head covers the record.
     pub(super) fn record_quietly(&mut self, entry: Entry, cx: &mut Context<'_>) {
         self.record_incidents(cx);
-        let (awaits_anchor, reports_damage) = (self.awaits_anchor, self.left_out > 0);
+        let (awaits_signed_head, reports_damage) = (self.awaits_signed_head, self.left_out > 0);
         self.record(entry, cx);
         if !reports_damage {
-            self.awaits_anchor = awaits_anchor;
+            self.awaits_signed_head = awaits_signed_head;
         }
     }
 
@@ -257,7 +263,7 @@ impl Audit {
         }
         self.end_conflicts_without_rules(cx);
         self.recall_within(cx);
-        self.plan_anchor(cx);
+        self.plan_signed_head(cx);
     }
 
     /// Called when the disk has stored all records up to `index`.
@@ -278,14 +284,14 @@ impl Audit {
         self.retain_if_old(cx);
     }
 
-    /// Signs the newest stored record, without publishing the anchor.
-    pub(super) fn mark_head(&mut self, cx: &mut Context<'_>) -> Option<Anchor> {
-        let anchor = self.chain.anchor(cx.now.wall_ms, &|message| self.keys.sign(message))?;
-        self.anchors.hold(&anchor, true, &mut self.rows);
-        (self.signed, self.marked) = (anchor.index, Some(anchor));
-        self.awaits_anchor.take_if(|index| *index <= anchor.index);
+    /// Signs the newest stored record, without publishing the signature.
+    pub(super) fn mark_head(&mut self, cx: &mut Context<'_>) -> Option<SignedHead> {
+        let signed_head = self.chain.sign_head(cx.now.wall_ms, &|message| self.keys.sign(message))?;
+        self.signed_heads.hold(&signed_head, true, &mut self.rows);
+        (self.signed, self.marked) = (signed_head.index, Some(signed_head));
+        self.awaits_signed_head.take_if(|index| *index <= signed_head.index);
         cx.out.commit.touch();
-        Some(anchor)
+        Some(signed_head)
     }
 }
 

@@ -10,7 +10,7 @@ use crate::history::audit::export::ExportError;
 use crate::history::audit::row::{index_of, key_of};
 use crate::history::audit::survey::Patterns;
 use crate::history::audit::{
-    Anchor, Check, Index, Page, Query, RecordRef, Report, Survey, Window, export, verify, verify_copy,
+    Check, Index, Page, Query, RecordRef, Report, SignedHead, Survey, Window, export, verify, verify_copy,
 };
 
 impl Audit {
@@ -56,13 +56,13 @@ impl Audit {
         survey.finish()
     }
 
-    /// Exports the chain and the stored anchors of `node` as JSON lines.
+    /// Exports the chain and the stored signed heads of `node` as JSON lines.
     pub fn export(&self, node: &NodeId) -> Option<Result<Vec<String>, ExportError>> {
         self.span_of(node)?;
-        let anchors: Vec<Anchor> = self.anchors.of(node).copied().collect();
+        let signed_heads: Vec<SignedHead> = self.signed_heads.of(node).copied().collect();
         Some(match *node == self.chain.node() {
-            true => export(*node, &self.records, &anchors).collect(),
-            false => export(*node, self.imported_chains.chain(node), &anchors).collect(),
+            true => export(*node, &self.records, &signed_heads).collect(),
+            false => export(*node, self.imported_chains.chain(node), &signed_heads).collect(),
         })
     }
 
@@ -70,12 +70,12 @@ impl Audit {
     pub fn verify(&self, node: &NodeId) -> Option<Verified> {
         let check: Check<'_> = &|node, message, signature| self.keys.verify(node, message, signature);
         self.span_of(node)?;
-        let anchors: Vec<Anchor> = self.anchors.of(node).copied().collect();
+        let signed_heads: Vec<SignedHead> = self.signed_heads.of(node).copied().collect();
         let own = *node == self.chain.node();
         let now = match own {
-            true => verify(*node, &self.records, &anchors, check),
+            true => verify(*node, &self.records, &signed_heads, check),
             // The node may have continued its chain after the export.
-            false => verify_copy(*node, self.imported_chains.chain(node), &anchors, check),
+            false => verify_copy(*node, self.imported_chains.chain(node), &signed_heads, check),
         };
         let at_start = own.then(|| self.at_start.clone());
         let whole = now.is_whole() && at_start.as_ref().is_none_or(Report::is_whole);

@@ -6,18 +6,17 @@
 //! | [`look`] | reads, exports and verifies chains |
 //! | [`retain`] | removes the oldest records |
 //! | [`flood`] | groups records of conflicts if there are many |
-//! | [`anchors`] | stores the signed chain heads of all members |
+//! | [`signed_heads`] | stores the signed chain heads of all members |
 //! | [`imported_chains`] | stores imported chains of other nodes |
 //! | [`events`], [`decisions`], [`tokens`] | turn events into records |
 //! | [`recorded_conflicts`] | remembers which open conflicts are already recorded, even after a restart |
 //! | [`damage`] | records that a damaged store was replaced |
-//! | [`publish`] | publishes this node's own anchor |
+//! | [`publish`] | publishes this node's own signed head |
 //! | [`counts`] | counts events for metrics |
 //!
-//! Records are not replicated and change no digest. Only the newest anchor is replicated. The node writes it to the
-//! field `audit` of `members/<node>` at most once a minute.
+//! Records are not replicated and change no digest. Only the newest signed head is replicated. The node writes it to
+//! the field `audit` of `members/<node>` at most once a minute.
 
-pub(crate) mod anchors;
 pub(crate) mod counts;
 pub(crate) mod damage;
 mod decisions;
@@ -30,6 +29,7 @@ mod publish;
 pub(crate) mod recorded_conflicts;
 mod retain;
 mod rows;
+pub(crate) mod signed_heads;
 mod tokens;
 
 #[cfg(test)]

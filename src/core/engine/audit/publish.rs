@@ -1,4 +1,4 @@
-//! Publishes this node's own anchor as the field `audit` of `members/<node>`, in hex.
+//! Publishes this node's own signed head as the field `audit` of `members/<node>`, in hex.
 
 use serde_json::Value as Json;
 
@@ -7,83 +7,84 @@ use crate::clock::NodeId;
 use crate::engine::Now;
 use crate::engine::members::Membership;
 use crate::engine::members::member::AUDIT;
-use crate::history::audit::Anchor;
-use crate::history::audit::chain::ANCHOR_MS;
+use crate::history::audit::SignedHead;
+use crate::history::audit::chain::SIGNING_MS;
 
-/// The minimum delay between startup and the first anchor. It avoids an extra write while the node is starting.
+/// The minimum delay between startup and the first signed head. It avoids an extra write while the node is starting.
 const FIRST_MS: u64 = 5_000;
-/// Nodes publish their anchors at different times within a window of `SPREAD_MS * members`. The id of a node determines
-/// its time in the window. If 1,000 nodes start together, their anchors are spread over 50 seconds.
+/// Nodes publish their signed heads at different times within a window of `SPREAD_MS * members`. The id of a node
+/// determines its time in the window. If 1,000 nodes start together, their signed heads are spread over 50 seconds.
 const SPREAD_MS: u64 = 50;
-/// The maximum length of the window. It is less than a minute, so a node can still publish an anchor every minute.
+/// The maximum length of the window. It is less than a minute, so a node can still publish a signed head every minute.
 const SPREAD_MS_MAX: u64 = 50_000;
-/// The retry delay if the write of an anchor is refused. This can happen if the clock has fallen behind.
+/// The retry delay if the write of a signed head is refused. This can happen if the clock has fallen behind.
 const AGAIN_MS: u64 = 1_000;
 
 impl Audit {
-    /// Schedules the first anchor. It comes at least a minute after the last anchor of the previous process.
-    pub(super) fn plan_anchor(&mut self, cx: &Context<'_>) {
+    /// Schedules the first signed head. It comes at least a minute after the last signed head of the previous process.
+    pub(super) fn plan_signed_head(&mut self, cx: &Context<'_>) {
         let own = self.chain.node();
-        let last_ms = self.anchors.of(&own).map(|anchor| anchor.at_ms).max().unwrap_or(0);
+        let last_ms = self.signed_heads.of(&own).map(|signed_head| signed_head.at_ms).max().unwrap_or(0);
         let since_ms = cx.now.wall_ms.saturating_sub(last_ms);
-        self.due_ms = cx.now.mono_ms() + ANCHOR_MS.saturating_sub(since_ms).max(FIRST_MS);
-        self.published = self.published_anchor_of(&own, cx);
+        self.due_ms = cx.now.mono_ms() + SIGNING_MS.saturating_sub(since_ms).max(FIRST_MS);
+        self.published = self.published_signed_head_of(&own, cx);
     }
 
-    /// Returns the anchor from a member's document. Returns `None` unless the anchor has that member's valid signature.
-    fn published_anchor_of(&self, node: &NodeId, cx: &Context<'_>) -> Option<Anchor> {
+    /// Returns the signed head from a member's document. Returns `None` unless it has that member's valid signature.
+    fn published_signed_head_of(&self, node: &NodeId, cx: &Context<'_>) -> Option<SignedHead> {
         let view = cx.documents.view(&format!("{}/{node}", crate::engine::members::member::COLLECTION))?;
-        let anchor = view.fields.get(AUDIT).and_then(Json::as_str).and_then(|hex| Anchor::from_hex(hex).ok())?;
+        let signed_head =
+            view.fields.get(AUDIT).and_then(Json::as_str).and_then(|hex| SignedHead::from_hex(hex).ok())?;
         let check =
             |node: &NodeId, message: &[u8; 32], signature: &[u8; 64]| self.keys.verify(node, message, signature);
-        (anchor.node == *node && anchor.verify(&check)).then_some(anchor)
+        (signed_head.node == *node && signed_head.verify(&check)).then_some(signed_head)
     }
 
-    /// Stores the anchor from a member's document.
-    pub(in crate::engine) fn hold_anchor(&mut self, node: &NodeId, cx: &mut Context<'_>) {
-        if let Some(anchor) = self.published_anchor_of(node, cx) {
-            self.anchors.make_room(
+    /// Stores the signed head from a member's document.
+    pub(in crate::engine) fn hold_signed_head(&mut self, node: &NodeId, cx: &mut Context<'_>) {
+        if let Some(signed_head) = self.published_signed_head_of(node, cx) {
+            self.signed_heads.make_room(
                 node,
                 |node| cx.membership.members().get(node).is_some_and(|it| it.left),
                 &mut self.rows,
             );
-            self.anchors.hold(&anchor, *node == self.chain.node(), &mut self.rows);
+            self.signed_heads.hold(&signed_head, *node == self.chain.node(), &mut self.rows);
             cx.out.commit.touch();
         }
     }
 
-    /// The newest anchor that this node wrote to its member document.
-    pub(in crate::engine) fn published(&self) -> Option<&Anchor> {
+    /// The newest signed head that this node wrote to its member document.
+    pub(in crate::engine) fn published(&self) -> Option<&SignedHead> {
         self.published.as_ref()
     }
 
-    /// An anchor is due at most once a minute, and only if a new record needs it.
-    pub(in crate::engine) fn is_anchor_due(&self, membership: &Membership, now: Now) -> bool {
+    /// A signed head is due at most once a minute, and only if a new record needs it.
+    pub(in crate::engine) fn is_signed_head_due(&self, membership: &Membership, now: Now) -> bool {
         now.mono_ms() >= self.due_ms.saturating_add(self.spread_ms(membership))
             && membership.cluster().is_some()
             && membership.members().is_present(&self.chain.node())
-            && (self.awaits_anchor.is_some() && self.chain.anchor_due(u64::MAX) || self.marked.is_some())
+            && (self.awaits_signed_head.is_some() && self.chain.is_signing_due(u64::MAX) || self.marked.is_some())
     }
 
-    /// Signs the anchor that is due. Write it to this node's member document, and call [`Audit::on_published`].
-    pub(in crate::engine) fn next_anchor(&mut self, cx: &mut Context<'_>) -> Option<Anchor> {
-        if !self.is_anchor_due(cx.membership, cx.now) {
+    /// Signs the head that is due. Write it to this node's member document, and call [`Audit::on_published`].
+    pub(in crate::engine) fn next_signed_head(&mut self, cx: &mut Context<'_>) -> Option<SignedHead> {
+        if !self.is_signed_head_due(cx.membership, cx.now) {
             return None;
         }
-        self.due_ms = cx.now.mono_ms() + ANCHOR_MS - self.spread_ms(cx.membership);
+        self.due_ms = cx.now.mono_ms() + SIGNING_MS - self.spread_ms(cx.membership);
         self.mark_head(cx);
         self.marked
     }
 
-    /// `anchor` is `None` if the write was refused.
-    pub(in crate::engine) fn on_published(&mut self, anchor: Option<Anchor>, now: Now) {
-        match anchor {
-            Some(_) => (self.published, self.marked) = (anchor, None),
+    /// `signed_head` is `None` if the write was refused.
+    pub(in crate::engine) fn on_published(&mut self, signed_head: Option<SignedHead>, now: Now) {
+        match signed_head {
+            Some(_) => (self.published, self.marked) = (signed_head, None),
             None => self.due_ms = now.mono_ms() + AGAIN_MS,
         }
     }
 
-    /// The extra delay of this node. It keeps nodes that started together from publishing their anchors together.
+    /// The extra delay of this node. It keeps nodes that started together from publishing their signed heads together.
     fn spread_ms(&self, membership: &Membership) -> u64 {
         let [high, low, ..] = self.chain.node().0;
         let over_ms = (membership.members().present_len() as u64 * SPREAD_MS).min(SPREAD_MS_MAX);

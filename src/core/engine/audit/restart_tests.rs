@@ -130,15 +130,15 @@ fn a_rebuilt_store_records_its_loss_and_does_not_end_open_conflicts() {
 }
 
 #[test]
-fn an_anchor_at_another_node_reveals_deleted_records() {
+fn a_signed_head_at_another_node_reveals_deleted_records() {
     let mut world = TestCluster::new(2);
     world.put(0, "policies/p", json!({ "definition": { "rules": [] } }));
     (0..9).for_each(|_| world.settle());
     let own = world.id(0);
-    assert!(world.replica(1).audit().anchors().of(&own).count() > 0);
+    assert!(world.replica(1).audit().signed_heads().of(&own).count() > 0);
     let mut disk = world.disk(0);
     let (first, end) = own_range();
-    // An attacker who controls the disk also deletes the node's own anchors.
+    // An attacker who controls the disk also deletes the node's own signed heads.
     disk.retain(|(tree, key), _| *tree != Tree::Audit || (*key >= first && *key < end && *key != key_of(1)));
     world.restart(0, Some(disk));
     world.settle();
@@ -148,7 +148,7 @@ fn an_anchor_at_another_node_reveals_deleted_records() {
 }
 
 #[test]
-fn an_imported_chain_may_end_before_the_newest_anchor_but_a_local_chain_may_not() {
+fn an_imported_chain_may_end_before_the_newest_signed_head_but_a_local_chain_may_not() {
     let mut world = TestCluster::new(2);
     let (own, now) = (world.id(0), world.now);
     world.put(0, "policies/p", json!({ "definition": { "rules": [] } }));

@@ -1,11 +1,11 @@
 //! Removes the oldest records if there are too many or if they are too old. Such a removal is called a *cut*. A cut
-//! always ends at one of this node's own anchors, so the remaining records can still be verified. See
+//! always ends at one of this node's own signed heads, so the remaining records can still be verified. See
 //! [`retention`](crate::history::audit::retention).
 
 use super::Context;
 use super::log::{Audit, BYTES_MAX, RECORDS_MAX};
 use crate::history::audit::row::{BASE_KEY, key_of};
-use crate::history::audit::{Anchor, Check, Kind, RecordRef, Retention};
+use crate::history::audit::{Check, Kind, RecordRef, Retention, SignedHead};
 
 /// A cut removes a quarter of the records, so that cuts are rare.
 const KEPT_RECORDS: usize = RECORDS_MAX / 4 * 3;
@@ -25,7 +25,7 @@ impl Audit {
             return false;
         }
         let first = self.records.get(&key_of(self.chain.span().0)[..]).and_then(|row| RecordRef::decode(row).ok());
-        // If the record cannot be decoded, its age is unknown. Try a cut anyway: the cut checks the anchors'
+        // If the record cannot be decoded, its age is unknown. Try a cut anyway: the cut checks the signed heads'
         // timestamps.
         first.is_none_or(|record| record.at_ms.saturating_add(keep_ms) <= wall_ms)
     }
@@ -72,19 +72,22 @@ impl Audit {
         let (keys, own) = (self.keys.clone(), self.chain.node());
         let Some(head) = self.chain.head() else { return };
         let first = self.chain.span().0;
-        // After a disk was restored from a backup, there may be anchors of a chain that no longer exists.
+        // After a disk was restored from a backup, there may be signed heads of a chain that no longer exists.
         let row_hash = |index: u64| RecordRef::decode(self.records.get(&key_of(index)[..])?).ok().map(|row| row.hash);
-        let holds = |anchor: &&Anchor| anchor.index >= first && row_hash(anchor.index) == Some(anchor.hash);
-        let anchors: Vec<Anchor> = self.anchors.of(&own).filter(holds).copied().collect();
-        let Some(anchor) = retention.due(&anchors, head.index, cx.now.wall_ms) else { return };
-        if !self.is_worth_cutting(anchor.index) {
+        let holds = |signed_head: &&SignedHead| {
+            signed_head.index >= first && row_hash(signed_head.index) == Some(signed_head.hash)
+        };
+        let signed_heads: Vec<SignedHead> = self.signed_heads.of(&own).filter(holds).copied().collect();
+        let Some(signed_head) = retention.due(&signed_heads, head.index, cx.now.wall_ms) else { return };
+        if !self.is_worth_cutting(signed_head.index) {
             return;
         }
-        let Some(row) = self.records.get(&key_of(anchor.index)[..]).cloned() else { return };
+        let Some(row) = self.records.get(&key_of(signed_head.index)[..]).cloned() else { return };
         let check: Check<'_> = &|node, message, signature| keys.verify(node, message, signature);
         let by = own.to_string();
-        let cut = self.chain.cut(anchor, &row, &by, cx.now.wall_ms, &|message| keys.sign(message), check);
-        // The cut fails if the row does not match its anchor. Keep the whole chain, so that somebody can examine it.
+        let cut = self.chain.cut(signed_head, &row, &by, cx.now.wall_ms, &|message| keys.sign(message), check);
+        // The cut fails if the row does not match its signed head. Keep the whole chain, so that somebody can examine
+        // it.
         let Ok(cut) = cut else { return };
         self.rows.put(cut.base_row.key.clone(), cut.base_row.bytes.clone());
         for key in cut.removals() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// The maximum number of changes that may wait for the disk. It allows two changes for each remembered conflict, plus a
-/// hundred thousand anchors. Records have a separate, smaller limit: [`UNSTORED_MAX`](super::log::UNSTORED_MAX).
+/// hundred thousand signed heads. Records have a separate, smaller limit: [`UNSTORED_MAX`](super::log::UNSTORED_MAX).
 pub const WAITING_MAX: usize = 1 << 18;
 
 /// The latest change of each key.

@@ -118,34 +118,35 @@ fn a_restart_is_recorded_but_known_events_are_not_recorded_again() {
 }
 
 #[test]
-fn a_node_anchors_once_a_minute_and_is_silent_when_nothing_is_new() {
+fn a_node_signs_once_a_minute_and_is_silent_when_nothing_is_new() {
     let mut world = TestCluster::new(2);
     let seqs = |world: &TestCluster| [0, 1].map(|node| world.replica(node).own_seq());
-    // Starting and joining both add records. Wait until the anchors for these records are published.
+    // Starting and joining both add records. Wait until the signed heads for these records are published.
     (0..12).for_each(|_| world.settle());
     let quiet = seqs(&world);
     (0..20).for_each(|_| world.settle());
     assert_eq!(seqs(&world), quiet, "160 quiet seconds");
-    let anchors = |world: &TestCluster, of: usize| world.replica(1 - of).audit().anchors().of(&world.id(of)).count();
-    let held = anchors(&world, 0);
+    let signed_heads =
+        |world: &TestCluster, of: usize| world.replica(1 - of).audit().signed_heads().of(&world.id(of)).count();
+    let held = signed_heads(&world, 0);
     assert!(held >= 1, "the other node holds the first");
     for n in 0..10 {
         world.put(0, "policies/p", json!({ "definition": { "rules": [], "about": n.to_string() } }));
         world.settle();
     }
-    let more = anchors(&world, 0) - held;
-    assert!((1..=2).contains(&more), "80 s of changes: {more} more anchors");
+    let more = signed_heads(&world, 0) - held;
+    assert!((1..=2).contains(&more), "80 s of changes: {more} more signed heads");
     assert!(world.agree());
 }
 
 #[test]
-fn only_a_voter_anchors_the_join_of_another_member_at_once() {
+fn only_a_voter_signs_the_join_of_another_member_at_once() {
     let mut world = TestCluster::with_limits(2, Limits { voters: 1, flush_ms: 0, ..Limits::default() });
     let wait = |world: &mut TestCluster| (0..10).for_each(|_| world.settle());
-    // The number of a node's records after its last anchor at the other node.
+    // The number of a node's records after its last signed head at the other node.
     let unproven = |world: &TestCluster, node: usize| {
-        let anchor = world.replica(1 - node).audit().anchors().of(&world.id(node)).last().unwrap().index;
-        world.replica(node).audit().bounds().unwrap().1 - anchor
+        let signed_head = world.replica(1 - node).audit().signed_heads().of(&world.id(node)).last().unwrap().index;
+        world.replica(node).audit().bounds().unwrap().1 - signed_head
     };
     wait(&mut world);
     let voter = (0..2).find(|node| world.replica(*node).ballots().is_voter(&world.id(*node))).unwrap();
@@ -159,7 +160,7 @@ fn only_a_voter_anchors_the_join_of_another_member_at_once() {
 
 #[test]
 #[ignore = "slow"]
-fn the_oldest_records_are_cut_at_an_anchor_and_the_rest_still_verifies() {
+fn the_oldest_records_are_cut_at_a_signed_head_and_the_rest_still_verifies() {
     let mut world = TestCluster::new(1);
     for n in 0..super::log::RECORDS_MAX + 5_000 {
         world.put(0, &format!("conflicts/c{}", n % 100), json!({ "status": "resolved", "by": "alice", "n": n }));
@@ -273,7 +274,7 @@ fn a_tick_looks_for_old_records_once_a_minute_and_a_quiet_node_has_no_output() {
     audit.wake(None, 0, &mut lend!(audit, node, node.now));
     audit.on_stored(audit.head().unwrap(), &mut lend!(audit, node, node.now));
     node.pass(120_000);
-    let first = audit.next_anchor(&mut lend!(audit, node, node.now));
+    let first = audit.next_signed_head(&mut lend!(audit, node, node.now));
     audit.on_published(Some(first.unwrap()), node.now);
     audit.on_tick(&mut lend!(audit, node, node.now));
     audit.rows.take();
@@ -281,7 +282,7 @@ fn a_tick_looks_for_old_records_once_a_minute_and_a_quiet_node_has_no_output() {
     for _ in 0..1_800 {
         let due_ms = audit.aged_ms;
         node.pass(100);
-        assert_eq!(audit.next_anchor(&mut lend!(audit, node, node.now)), None);
+        assert_eq!(audit.next_signed_head(&mut lend!(audit, node, node.now)), None);
         audit.on_tick(&mut lend!(audit, node, node.now));
         looks.extend((audit.aged_ms != due_ms).then_some(audit.aged_ms));
     }

@@ -8,7 +8,7 @@ use smallvec::smallvec;
 use super::{Conflicts, Context, Documents, Finding};
 use crate::clock::Dot;
 use crate::conflict::knowledge::DISPUTES;
-use crate::crdt::collaborative::{Cells, anchors};
+use crate::crdt::collaborative::{Cells, generations};
 use crate::crdt::{FieldKind, Live, State, Value, json, map};
 use crate::document::address::collection_of;
 use crate::document::collections::{MAILBOXES, REPEATS};
@@ -95,7 +95,7 @@ impl Conflicts {
             rule: REMOVED.to_owned(),
             policy: None,
         };
-        let entries: Vec<Entry> = anchors::overruled_edits(&seen, is_new).into_iter().map(entry).collect();
+        let entries: Vec<Entry> = generations::overruled_edits(&seen, is_new).into_iter().map(entry).collect();
         for entry in entries {
             self.ledger.enter(entry, &mut self.rows);
             cx.out.commit.touch();

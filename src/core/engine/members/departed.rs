@@ -1,7 +1,7 @@
 //! Reduces the document of a member 30 days after it has left.
 //!
-//! The document keeps the name, the status, the audit anchor, the record of the gate and the decision about an
-//! eviction. It is never deleted: a node that returns with an old disk would then not learn that it has left.
+//! The document keeps the name, the status, the signed head of the audit, the record of the gate and the decision about
+//! an eviction. It is never deleted: a node that returns with an old disk would then not learn that it has left.
 
 use std::collections::{BTreeMap, BTreeSet};
 

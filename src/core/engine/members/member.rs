@@ -14,9 +14,9 @@ use crate::document::view::DocumentView;
 use crate::document::{Address, AddressError, Document, Edit};
 use crate::engine::paxos::StoreId;
 use crate::engine::{Config, Expiry, Liveness};
-use crate::history::audit::Anchor;
+use crate::history::audit::SignedHead;
 
-/// The field that holds the anchor in a member's document.
+/// The field that holds the signed head in a member's document.
 pub const AUDIT: &str = "audit";
 /// The collection with one document for each member.
 pub const COLLECTION: &str = "members";
@@ -235,12 +235,12 @@ impl Member {
 }
 
 impl<'a> MembershipView<'a> {
-    /// The fields of this node's own member document. `anchor`: the last audit anchor that it has published.
+    /// The fields of this node's own member document. `signed_head`: the last head of its audit that it has published.
     pub(in crate::engine) fn own_document(
         &self,
         addresses: &[String],
         api: &str,
-        anchor: Option<&Anchor>,
+        signed_head: Option<&SignedHead>,
     ) -> Map<String, Json> {
         let fields = [
             ("name", json!(self.config.name)),
@@ -262,8 +262,8 @@ impl<'a> MembershipView<'a> {
         fields.insert(gate::LEVEL.into(), json!(gate::own_level(self.config)));
         let opened = self.members().gate.opened;
         fields.extend((opened > 0).then(|| (gate::OPENED.into(), json!(opened))));
-        if let Some(anchor) = anchor {
-            fields.insert(AUDIT.into(), json!(anchor.to_hex()));
+        if let Some(signed_head) = signed_head {
+            fields.insert(AUDIT.into(), json!(signed_head.to_hex()));
         }
         fields
     }

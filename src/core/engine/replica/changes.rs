@@ -135,7 +135,7 @@ impl Replica {
         let is_voter = self.consensus.electorate().votes_here();
         self.audit.record_member(&node, before, member.as_ref(), is_voter, &mut lend!(audit, self, now));
         self.membership.set_member(node, member, self.state.document(name), &self.own.id.node, &self.config);
-        self.audit.hold_anchor(&node, &mut lend!(audit, self, now));
+        self.audit.hold_signed_head(&node, &mut lend!(audit, self, now));
     }
 
     /// Looks for conflicts, and passes on the findings.

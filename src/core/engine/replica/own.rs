@@ -1,5 +1,5 @@
-//! The writes that a node makes by itself on a tick. They record escalations, results of votes, audit anchors, the
-//! acceptor's store id, the opening of the gate, absent members, and reports of partitions.
+//! The writes that a node makes by itself on a tick. They record escalations, results of votes, signed heads of the
+//! audit, the acceptor's store id, the opening of the gate, absent members, and reports of partitions.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::engine::{Awaited, Event, Now, Replica};
 pub enum OwnWrite {
     /// Escalates the conflicts with these ids.
     Escalations(Vec<String>),
-    Anchor,
+    SignedHead,
     /// Records the outcome of the vote on the conflict with this id.
     Vote(String),
     Store,
@@ -67,7 +67,7 @@ impl Replica {
         let published_store = self.members().get(&self.own.id.node).filter(|it| !it.left).and_then(|it| it.acceptor);
         let mut due = Vec::new();
         due.extend(Some(escalated).filter(|conflicts| !conflicts.is_empty()).map(OwnWrite::Escalations));
-        due.extend(self.audit.is_anchor_due(&self.membership, now).then_some(OwnWrite::Anchor));
+        due.extend(self.audit.is_signed_head_due(&self.membership, now).then_some(OwnWrite::SignedHead));
         due.extend(self.votes.decided().map(OwnWrite::Vote));
         due.extend(published_store.filter(|store| *store != self.consensus.store()).map(|_| OwnWrite::Store));
         due.extend(membership.gate_record_due(now).map(OwnWrite::Gate));
@@ -90,10 +90,10 @@ impl Replica {
                     due.into_iter().for_each(|conflict| self.out.emit(Event::ConflictOverdue(Arc::new(conflict))));
                 }
             }
-            OwnWrite::Anchor => {
-                let Some(anchor) = self.audit.next_anchor(&mut lend!(audit, self, now)) else { return };
-                let set = Edit::Set { field: member::AUDIT.into(), value: anchor.to_hex().into() };
-                let published = write(self, edit_self(set)).then_some(anchor);
+            OwnWrite::SignedHead => {
+                let Some(signed_head) = self.audit.next_signed_head(&mut lend!(audit, self, now)) else { return };
+                let set = Edit::Set { field: member::AUDIT.into(), value: signed_head.to_hex().into() };
+                let published = write(self, edit_self(set)).then_some(signed_head);
                 self.audit.on_published(published, now);
             }
             OwnWrite::Vote(id) => {
@@ -127,7 +127,7 @@ impl Replica {
         let note = |id: &String| format!("{}/{id}", escalation::COLLECTION);
         match own {
             OwnWrite::Escalations(conflicts) => conflicts.iter().map(note).collect(),
-            OwnWrite::Anchor | OwnWrite::Store | OwnWrite::Gate(_) => vec![member::name(self.own.id.node)],
+            OwnWrite::SignedHead | OwnWrite::Store | OwnWrite::Gate(_) => vec![member::name(self.own.id.node)],
             OwnWrite::Absences(due) => due.iter().map(|(node, _)| member::name(*node)).collect(),
             OwnWrite::Departed(nodes) => nodes.iter().copied().map(member::name).collect(),
             OwnWrite::Vote(id) => {

@@ -10,7 +10,7 @@
 //! | `meta` | `restored` | the id of the checkpoint from which this store was restored, if any |
 //! | `cells` | document, 0, page id u32 BE | the page's bytes |
 //! | `history` | see [`ledger`](crate::history::ledger) | one of several concurrent values |
-//! | `audit` | see [`row`](crate::history::audit::row) | a record or an [anchor](crate::engine::audit::anchors) |
+//! | `audit` | see [`row`](crate::history::audit::row) | a record or a [signed head](crate::engine::audit::signed_heads) |
 //! | `ballots` | see [`consensus`](crate::engine::consensus) | the promises and votes of this node as a voter |
 //! | `aside` | slot u32 BE, first seq u64 BE | a signed batch beyond a fence, with full replica ids |
 //! | `aside` | `wrote/` incarnation | empty. This incarnation of the node wrote into this store |

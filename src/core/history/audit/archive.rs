@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::anchor::{Anchor, Check};
 use super::chain::Head;
 use super::finding::Report;
 use super::import::{ImportError, Imported};
 use super::reader::Reader;
 use super::record::RecordRef;
 use super::row::{Row, imported_key, split_imported};
+use super::signed_head::{Check, SignedHead};
 use super::walk::Walk;
 use crate::clock::NodeId;
 
@@ -68,7 +68,7 @@ impl Archive {
     pub fn import<L: AsRef<str>>(
         &mut self,
         lines: impl IntoIterator<Item = L>,
-        known: &[Anchor],
+        known: &[SignedHead],
         check: Check<'_>,
         keep: &mut dyn FnMut(Row),
     ) -> Result<Imported, ImportError> {
@@ -100,7 +100,7 @@ pub fn range_of(node: &NodeId) -> (Vec<u8>, Vec<u8>) {
 
 impl ImportedChain {
     fn of(base: Option<super::Base>, head: Option<Head>) -> Self {
-        Self { first: base.map_or(0, |base| base.anchor.index + 1), head }
+        Self { first: base.map_or(0, |base| base.signed_head.index + 1), head }
     }
 }
 
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     fn lines(world: &TestChain) -> Vec<String> {
-        export(world.node(), &world.rows, &world.anchors).collect::<Result<_, _>>().unwrap()
+        export(world.node(), &world.rows, &world.signed_heads).collect::<Result<_, _>>().unwrap()
     }
 
     fn import(
@@ -160,19 +160,19 @@ mod tests {
         import(&mut archive, &bob, &mut disk).unwrap();
         let older = bob.clone();
         (5..9).for_each(|n| bob.append(entry(n)));
-        let anchor = bob.anchor();
+        let signed_head = bob.sign_head();
         bob.append(entry(9));
         import(&mut archive, &bob, &mut disk).unwrap();
         assert_eq!(import(&mut archive, &older, &mut disk), Err(ImportError::NotBeyond { held: 9 }));
         let mut other = TestChain::of(2);
         (1..12).for_each(|n| other.append(entry(n)));
         assert_eq!(import(&mut archive, &other, &mut disk), Err(ImportError::Contradicts { line: 11, index: 9 }));
-        bob.cut(&anchor);
+        bob.cut(&signed_head);
         import(&mut archive, &bob, &mut disk).unwrap();
         assert_eq!(archive.chains()[&bob.node()].span(), (9, 11));
         assert!(Archive::load(TestChain::new().node(), &disk, &check, |_, _| {}).1.values().all(Report::is_whole));
         (1..3).for_each(|n| bob.append(entry(n)));
-        let beyond = bob.anchor();
+        let beyond = bob.sign_head();
         bob.cut(&beyond);
         assert_eq!(
             import(&mut archive, &bob, &mut disk),

@@ -1,7 +1,7 @@
 //! The chain of records. Each record contains the hash of the previous one.
 //!
 //! [`Chain::append`] returns a row to store and moves the head. Call [`Chain::stored`] once the row is durable. Only
-//! stored records are anchored, so a crash that loses the newest rows does not contradict an anchor. A process starts
+//! stored records are signed, so a crash that loses the newest rows does not contradict a signed head. A process starts
 //! with [`Chain::load`], or with [`Chain::resume`], which does not read every row. Then it calls [`Chain::start`].
 
 use std::collections::VecDeque;
@@ -9,25 +9,26 @@ use std::collections::VecDeque;
 use serde_json::json;
 
 use super::Kind;
-use super::anchor::{Anchor, Check, Sign};
 use super::detail::INCARNATION;
 use super::finding::Report;
 use super::hash::{Hash, Tag, genesis};
 use super::record::{Entry, RecordRef};
 use super::retention::Base;
 use super::row::{BASE_KEY, INDEX_MAX, Row, key_of};
+use super::signed_head::{Check, Sign, SignedHead};
 use super::walk::Walk;
 use crate::clock::{Incarnation, NodeId};
 
-/// An anchor is due after `ANCHOR_RECORDS` new records. It is also due after `ANCHOR_MS`, if there is any new record.
-/// An attacker can change the records that follow the last anchor. More frequent anchors leave fewer such records, but
-/// each anchor takes 150 bytes.
-pub const ANCHOR_RECORDS: u64 = 256;
-/// The time after which new records are due for an anchor, in milliseconds.
-pub const ANCHOR_MS: u64 = 60_000;
+/// The head is signed after `SIGNING_RECORDS` new records. It is also signed after `SIGNING_MS`, if there is any new
+/// record. An attacker can change the records that follow the last signed head. Signing more often leaves fewer such
+/// records, but each signed head takes 150 bytes.
+pub const SIGNING_RECORDS: u64 = 256;
+/// The time after which new records are due to be signed, in milliseconds.
+pub const SIGNING_MS: u64 = 60_000;
 
 /// The chain remembers the hash of each record that is not on disk yet. This is the maximum number of such hashes
-/// (2.6 MB). Above the limit, the chain forgets the oldest hashes. Anchors may then be late, but no record is lost.
+/// (2.6 MB). Above the limit, the chain forgets the oldest hashes. Signed heads may then be late, but no record is
+/// lost.
 const UNSTORED_MAX: usize = 65_536;
 
 /// The newest record.
@@ -43,15 +44,15 @@ pub struct Head {
 #[derive(Clone, Debug)]
 pub struct Chain {
     node: NodeId,
-    /// The anchor of the last removed record. `None` if no records were removed.
+    /// The signed head of the last removed record. `None` if no records were removed.
     base: Option<Base>,
     head: Option<Head>,
     /// The newest record that is durable.
     durable: Option<Head>,
     /// The records after `durable`, the oldest first.
     unstored: VecDeque<Head>,
-    /// The index and the time of the newest anchor.
-    anchored: Option<(u64, u64)>,
+    /// The index and the time of the newest signed head.
+    last_signed: Option<(u64, u64)>,
 }
 
 /// An appended record, with its row.
@@ -89,26 +90,24 @@ impl Cut {
 /// The cut was refused. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CutError {
-    /// Another node signed the anchor.
-    #[error("the anchor was not signed by this node: use one of its own anchors")]
+    /// Another node signed the head.
+    #[error("the head was not signed by this node: use one of its own signed heads")]
     Foreign,
     /// The records up to this index were already removed.
     #[error("the records up to {0} were already removed")]
     Gone(u64),
     /// The record with this index is not on the disk yet.
-    #[error("record {0} is not on the disk yet: wait, or use an older anchor")]
+    #[error("record {0} is not on the disk yet: wait, or use an older signed head")]
     Ahead(u64),
-    /// The record with this index differs from its anchor.
-    #[error(
-        "the stored record {0} differs from its anchor: run `folkmoot history audit verify` before you remove records"
-    )]
+    /// The record with this index differs from its signed head.
+    #[error("the stored record {0} differs from what was signed: run `folkmoot history audit verify` before a cut")]
     Contradicted(u64),
 }
 
 impl Chain {
     /// The empty chain of a new node.
     pub fn new(node: NodeId) -> Self {
-        Self { node, base: None, head: None, durable: None, unstored: VecDeque::new(), anchored: None }
+        Self { node, base: None, head: None, durable: None, unstored: VecDeque::new(), last_signed: None }
     }
 
     /// Loads a whole chain and reports any damage. `rows` must be sorted by key. Even a damaged chain accepts new
@@ -144,8 +143,8 @@ impl Chain {
     }
 
     fn at(node: NodeId, base: Option<Base>, head: Option<Head>) -> Self {
-        let anchored = base.map(|base| (base.anchor.index, base.anchor.at_ms));
-        Self { base, head, durable: head, anchored, ..Self::new(node) }
+        let last_signed = base.map(|base| (base.signed_head.index, base.signed_head.at_ms));
+        Self { base, head, durable: head, last_signed, ..Self::new(node) }
     }
 
     /// The node that wrote the chain.
@@ -165,7 +164,7 @@ impl Chain {
 
     /// Returns the index of the oldest stored record, and the index that the next record will get.
     pub fn span(&self) -> (u64, u64) {
-        let first = self.base.map_or(0, |base| base.anchor.index + 1);
+        let first = self.base.map_or(0, |base| base.signed_head.index + 1);
         (first, self.head.map_or(first, |head| head.index + 1))
     }
 
@@ -199,67 +198,67 @@ impl Chain {
         }
     }
 
-    /// Returns true if an anchor is due.
-    pub fn anchor_due(&self, now_ms: u64) -> bool {
+    /// Returns true if a signed head is due.
+    pub fn is_signing_due(&self, now_ms: u64) -> bool {
         let Some(durable) = self.durable else { return false };
-        match self.anchored {
+        match self.last_signed {
             None => true,
             Some((index, _)) if durable.index <= index => false,
             Some((index, at_ms)) => {
-                durable.index - index >= ANCHOR_RECORDS || now_ms >= at_ms.saturating_add(ANCHOR_MS)
+                durable.index - index >= SIGNING_RECORDS || now_ms >= at_ms.saturating_add(SIGNING_MS)
             }
         }
     }
 
-    /// Signs the newest stored record. Returns `None` if it is already anchored, or if nothing is stored.
-    pub fn anchor(&mut self, at_ms: u64, sign: Sign<'_>) -> Option<Anchor> {
+    /// Signs the newest stored record. Returns `None` if it is already signed, or if nothing is stored.
+    pub fn sign_head(&mut self, at_ms: u64, sign: Sign<'_>) -> Option<SignedHead> {
         let durable = self.durable?;
-        if self.anchored.is_some_and(|(index, _)| durable.index <= index) {
+        if self.last_signed.is_some_and(|(index, _)| durable.index <= index) {
             return None;
         }
-        self.anchored = Some((durable.index, at_ms));
-        Some(Anchor::sign(self.node, durable.index, durable.hash, at_ms, sign))
+        self.last_signed = Some((durable.index, at_ms));
+        Some(SignedHead::sign(self.node, durable.index, durable.hash, at_ms, sign))
     }
 
-    /// Registers an anchor that this node signed before it restarted.
-    pub fn anchored(&mut self, anchor: &Anchor) {
-        let newer = self.anchored.is_none_or(|(index, _)| index < anchor.index);
-        if anchor.node == self.node && newer && self.head.is_some_and(|head| anchor.index <= head.index) {
-            self.anchored = Some((anchor.index, anchor.at_ms));
+    /// Registers a head that this node signed before it restarted.
+    pub fn note_signed(&mut self, signed_head: &SignedHead) {
+        let newer = self.last_signed.is_none_or(|(index, _)| index < signed_head.index);
+        if signed_head.node == self.node && newer && self.head.is_some_and(|head| signed_head.index <= head.index) {
+            self.last_signed = Some((signed_head.index, signed_head.at_ms));
         }
     }
 
-    /// Removes the records up to `anchor`. `row` is the stored row of the anchored record. If it contradicts the
-    /// anchor, nothing is removed.
+    /// Removes the records up to `signed_head`. `row` is the stored row of the signed record. If it contradicts the
+    /// signed head, nothing is removed.
     pub fn cut(
         &mut self,
-        anchor: &Anchor,
+        signed_head: &SignedHead,
         row: &[u8],
         by: &str,
         at_ms: u64,
         sign: Sign<'_>,
         check: Check<'_>,
     ) -> Result<Cut, CutError> {
-        if anchor.node != self.node || !anchor.verify(check) {
+        if signed_head.node != self.node || !signed_head.verify(check) {
             return Err(CutError::Foreign);
         }
         let first = self.span().0;
-        if anchor.index < first {
+        if signed_head.index < first {
             return Err(CutError::Gone(first.saturating_sub(1)));
         }
-        if self.durable.is_none_or(|durable| durable.index < anchor.index) {
-            return Err(CutError::Ahead(anchor.index));
+        if self.durable.is_none_or(|durable| durable.index < signed_head.index) {
+            return Err(CutError::Ahead(signed_head.index));
         }
-        let kept = RecordRef::decode(row).ok().filter(|record| record.index == anchor.index);
-        if kept.is_none_or(|record| record.sealed_hash() != anchor.hash) {
-            return Err(CutError::Contradicted(anchor.index));
+        let kept = RecordRef::decode(row).ok().filter(|record| record.index == signed_head.index);
+        if kept.is_none_or(|record| record.sealed_hash() != signed_head.hash) {
+            return Err(CutError::Contradicted(signed_head.index));
         }
-        let base = Base::sign(*anchor, at_ms, sign);
+        let base = Base::sign(*signed_head, at_ms, sign);
         self.base = Some(base);
-        let detail = json!({ "first": first, "last": anchor.index });
+        let detail = json!({ "first": first, "last": signed_head.index });
         let record = self.append(&Entry::new(Kind::Retained, by, at_ms).detail(detail));
         let base_row = Row { key: BASE_KEY.to_vec(), bytes: base.encode() };
-        Ok(Cut { base, base_row, record, first, last: anchor.index })
+        Ok(Cut { base, base_row, record, first, last: signed_head.index })
     }
 }
 
@@ -297,20 +296,20 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_anchored_only_once_and_only_after_it_is_stored() {
+    fn a_record_is_signed_only_once_and_only_after_it_is_stored() {
         let mut world = TestChain::new();
         let sign = world.signer.sign();
-        assert_eq!(world.chain.anchor(1, &sign), None);
+        assert_eq!(world.chain.sign_head(1, &sign), None);
         let first = world.chain.append(&entry(0));
         world.chain.append(&entry(1));
-        assert_eq!(world.chain.anchor(1, &sign), None, "not stored");
+        assert_eq!(world.chain.sign_head(1, &sign), None, "not stored");
         world.chain.stored(0);
-        assert!(world.chain.anchor_due(1));
-        let anchor = world.chain.anchor(1, &sign).unwrap();
-        assert_eq!((anchor.index, anchor.hash), (0, first.head.hash));
-        assert_eq!(world.chain.anchor(2, &sign), None);
+        assert!(world.chain.is_signing_due(1));
+        let signed_head = world.chain.sign_head(1, &sign).unwrap();
+        assert_eq!((signed_head.index, signed_head.hash), (0, first.head.hash));
+        assert_eq!(world.chain.sign_head(2, &sign), None);
         world.chain.stored(1);
-        assert!(!world.chain.anchor_due(2) && world.chain.anchor_due(1 + ANCHOR_MS));
+        assert!(!world.chain.is_signing_due(2) && world.chain.is_signing_due(1 + SIGNING_MS));
     }
 
     #[test]
@@ -321,7 +320,7 @@ mod tests {
         }
         assert_eq!(chain.unstored.len(), UNSTORED_MAX);
         chain.stored(5);
-        assert_eq!(chain.durable, None, "forgotten, so not anchored");
+        assert_eq!(chain.durable, None, "forgotten, so not signed");
         chain.stored(u64::MAX);
         assert_eq!(chain.durable, chain.head);
     }
@@ -340,20 +339,22 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_at_an_invalid_anchor_is_refused() {
+    fn a_cut_at_an_invalid_signed_head_is_refused() {
         let mut world = TestChain::with(6);
-        let anchor = world.anchor();
+        let signed_head = world.sign_head();
         let row = world.rows[&key_of(5)[..]].clone();
         let (sign, mallory) = (world.signer.sign(), super::super::test_chain::Signer::new(9));
-        let forged = Anchor::sign(world.node(), 5, anchor.hash, 0, &mallory.sign());
-        let cut = |chain: &mut Chain, anchor: &Anchor, row: &[u8]| chain.cut(anchor, row, "operator", 9, &sign, &check);
+        let forged = SignedHead::sign(world.node(), 5, signed_head.hash, 0, &mallory.sign());
+        let cut = |chain: &mut Chain, signed_head: &SignedHead, row: &[u8]| {
+            chain.cut(signed_head, row, "operator", 9, &sign, &check)
+        };
         assert_eq!(cut(&mut world.chain, &forged, &row), Err(CutError::Foreign));
-        let ahead = Anchor::sign(world.node(), 6, anchor.hash, 0, &sign);
+        let ahead = SignedHead::sign(world.node(), 6, signed_head.hash, 0, &sign);
         assert_eq!(cut(&mut world.chain, &ahead, &row), Err(CutError::Ahead(6)));
         let other = world.rows[&key_of(4)[..]].clone();
-        assert_eq!(cut(&mut world.chain, &anchor, &other), Err(CutError::Contradicted(5)));
-        let done = cut(&mut world.chain, &anchor, &row).unwrap();
+        assert_eq!(cut(&mut world.chain, &signed_head, &other), Err(CutError::Contradicted(5)));
+        let done = cut(&mut world.chain, &signed_head, &row).unwrap();
         assert_eq!((done.first, done.last, done.record.head.index), (0, 5, 6));
-        assert_eq!(cut(&mut world.chain, &anchor, &row), Err(CutError::Gone(5)));
+        assert_eq!(cut(&mut world.chain, &signed_head, &row), Err(CutError::Gone(5)));
     }
 }

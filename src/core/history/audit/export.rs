@@ -3,11 +3,11 @@
 use std::fmt;
 use std::iter::Peekable;
 
-use super::anchor::Anchor;
 use super::hash::Hash;
 use super::line::{End, FORMAT, Header, Line, RecordLine};
 use super::record::{Record, RecordError};
 use super::row::{BASE_KEY, index_of};
+use super::signed_head::SignedHead;
 use crate::clock::NodeId;
 
 /// A row cannot be exported. The export continues with the other lines, but an import will refuse the result.
@@ -24,11 +24,12 @@ fn row(index: &Option<u64>) -> String {
     index.map_or("a row that is not a record".to_owned(), |index| format!("record {index}"))
 }
 
-/// Iterates over the lines of an export: a header, the anchors, the records, and an end line. They have no line breaks.
+/// Iterates over the lines of an export: a header, the signed heads, the records, and an end line. They have no line
+/// breaks.
 pub struct Export<'a, I: Iterator> {
     node: NodeId,
     rows: Peekable<I>,
-    anchors: std::slice::Iter<'a, Anchor>,
+    signed_heads: std::slice::Iter<'a, SignedHead>,
     records: u64,
     last: Option<Hash>,
     began: bool,
@@ -41,15 +42,19 @@ impl<I: Iterator> fmt::Debug for Export<'_, I> {
     }
 }
 
-/// Exports the chain of `node`. `rows` must be sorted by key. `anchors` are the chain's anchors that other nodes store.
-pub fn export<K: AsRef<[u8]>, V: AsRef<[u8]>, R>(node: NodeId, rows: R, anchors: &[Anchor]) -> Export<'_, R::IntoIter>
+/// Exports the chain of `node`. `rows` must be sorted by key. `signed_heads` are those that other nodes store.
+pub fn export<K: AsRef<[u8]>, V: AsRef<[u8]>, R>(
+    node: NodeId,
+    rows: R,
+    signed_heads: &[SignedHead],
+) -> Export<'_, R::IntoIter>
 where
     R: IntoIterator<Item = (K, V)>,
 {
     Export {
         node,
         rows: rows.into_iter().peekable(),
-        anchors: anchors.iter(),
+        signed_heads: signed_heads.iter(),
         records: 0,
         last: None,
         began: false,
@@ -64,8 +69,8 @@ impl<K: AsRef<[u8]>, V: AsRef<[u8]>, I: Iterator<Item = (K, V)>> Iterator for Ex
         if !std::mem::replace(&mut self.began, true) {
             return Some(Ok(self.header()));
         }
-        if let Some(anchor) = self.anchors.next() {
-            return Some(Ok(text_of(&Line::Anchor(anchor.to_hex()))));
+        if let Some(signed_head) = self.signed_heads.next() {
+            return Some(Ok(text_of(&Line::Anchor(signed_head.to_hex()))));
         }
         if let Some((key, bytes)) = self.rows.next() {
             return Some(self.record(key.as_ref(), bytes.as_ref()));

@@ -12,7 +12,7 @@ pub(super) enum Tag {
     /// The `previous` hash of a chain's first record.
     Genesis,
     Record,
-    Anchor,
+    SignedHead,
     Base,
     /// The hash of a row that is not a valid record.
     Debris,
@@ -23,7 +23,7 @@ impl Tag {
         match self {
             Tag::Genesis => b"folkmoot/audit/genesis/1\0",
             Tag::Record => b"folkmoot/audit/record/1\0",
-            Tag::Anchor => b"folkmoot/audit/anchor/1\0",
+            Tag::SignedHead => b"folkmoot/audit/anchor/1\0",
             Tag::Base => b"folkmoot/audit/base/1\0",
             Tag::Debris => b"folkmoot/audit/debris/1\0",
         }
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn each_tag_gives_a_different_hash() {
-        let mut hashes = [Tag::Genesis, Tag::Record, Tag::Anchor, Tag::Base, Tag::Debris].map(|tag| tag.hash(b"x"));
+        let mut hashes = [Tag::Genesis, Tag::Record, Tag::SignedHead, Tag::Base, Tag::Debris].map(|tag| tag.hash(b"x"));
         hashes.sort_unstable();
         assert!(hashes.windows(2).all(|pair| pair[0] != pair[1]));
     }

@@ -1,16 +1,17 @@
 //! Imports an exported chain. This module defines the result and the errors. [`reader`](super::reader) reads the lines.
 
-use super::anchor::{Anchor, Check};
 use super::chain::Head;
 use super::finding::{Finding, Report};
 use super::line::LINE_BYTES_MAX;
 use super::reader::Reader;
 use super::retention::Base;
 use super::row::Row;
+use super::signed_head::{Check, SignedHead};
 use crate::clock::NodeId;
 
-/// The maximum number of anchors in an import (10 MB). At one anchor per 256 records, they cover 16 million records.
-pub const ANCHORS_MAX: usize = 65_536;
+/// The maximum number of signed heads in an import (10 MB). At one signed head per 256 records, they cover 16 million
+/// records.
+pub const SIGNED_HEADS_MAX: usize = 65_536;
 
 /// A chain that was read completely and has no damage.
 #[derive(Clone, Debug, PartialEq)]
@@ -21,9 +22,9 @@ pub struct Imported {
     pub base: Option<Base>,
     /// The newest record. If the chain contains only a base, this is the last removed record.
     pub head: Option<Head>,
-    /// The anchors in the file.
-    pub anchors: Vec<Anchor>,
-    /// Shows which records the anchors prove. This report never has findings.
+    /// The signed heads in the file.
+    pub signed_heads: Vec<SignedHead>,
+    /// Shows which records the signed heads prove. This report never has findings.
     pub report: Report,
 }
 
@@ -69,15 +70,15 @@ pub enum ImportError {
         /// The damage.
         finding: Finding,
     },
-    /// An anchor was not signed by the node of the chain.
-    #[error("line {line}: the anchor was not signed by the chain's node")]
-    ForeignAnchor {
+    /// The signature of a head is not from the node of the chain.
+    #[error("line {line}: the head was not signed by the chain's node")]
+    ForeignSignedHead {
         /// The number of the line in the file.
         line: u64,
     },
-    /// The file has too many anchors.
-    #[error("line {line}: there are more than {ANCHORS_MAX} anchors")]
-    ManyAnchors {
+    /// The file has too many signed heads.
+    #[error("line {line}: there are more than {SIGNED_HEADS_MAX} signed heads")]
+    ManySignedHeads {
         /// The number of the line in the file.
         line: u64,
     },
@@ -120,14 +121,14 @@ pub enum ImportError {
     },
 }
 
-/// Reads the lines of an export. Checks them against the anchors in the file and the anchors in `known`. Calls `keep`
-/// with each row. The keys of these rows never collide with the keys of this node's own chain.
+/// Reads the lines of an export. Checks them against the signed heads in the file and in `known`. Calls `keep` with
+/// each row. The keys of these rows never collide with the keys of this node's own chain.
 ///
-/// The anchors in a file do not prove that the author of the file is honest. So pass anchors from other sources as
-/// `known`. If the import fails, discard all rows that `keep` has received.
+/// The signed heads in a file do not prove that the author of the file is honest. So pass signed heads from other
+/// sources as `known`. If the import fails, discard all rows that `keep` has received.
 pub fn import<L: AsRef<str>>(
     lines: impl IntoIterator<Item = L>,
-    known: &[Anchor],
+    known: &[SignedHead],
     check: Check<'_>,
     keep: &mut dyn FnMut(Row),
 ) -> Result<Imported, ImportError> {
@@ -146,22 +147,22 @@ mod tests {
 
     fn world(with_base: bool) -> TestChain {
         let mut world = TestChain::with(4);
-        let anchor = world.anchor();
+        let signed_head = world.sign_head();
         if with_base {
-            world.cut(&anchor);
+            world.cut(&signed_head);
         }
         world.append(Entry::new(Kind::Damage, "node \"ä\"\n", 1).detail(json!({ "f": 0.1, "n": -0.0, "big": 1e300 })));
         (5..9).for_each(|n| world.append(entry(n)));
-        world.anchor();
+        world.sign_head();
         world.append(entry(9));
         world
     }
 
     fn lines(world: &TestChain) -> Vec<String> {
-        export(world.node(), &world.rows, &world.anchors).collect::<Result<_, _>>().unwrap()
+        export(world.node(), &world.rows, &world.signed_heads).collect::<Result<_, _>>().unwrap()
     }
 
-    fn read(lines: &[String], known: &[Anchor]) -> Result<(Imported, Vec<Row>), ImportError> {
+    fn read(lines: &[String], known: &[SignedHead]) -> Result<(Imported, Vec<Row>), ImportError> {
         let mut rows = Vec::new();
         let imported = import(lines, known, &check, &mut |row| rows.push(row))?;
         Ok((imported, rows))
@@ -208,7 +209,7 @@ mod tests {
             change(&mut lines);
             read(&lines, &[]).unwrap_err()
         };
-        // The lines are: a header, two anchors, records 0 to 9, and the end.
+        // The lines are: a header, two signed heads, records 0 to 9, and the end.
         assert_eq!(sound.len(), 14);
         let edit = |lines: &mut Vec<String>| lines[5] = lines[5].replace("vms/vm-2", "vms/vm-3");
         assert_eq!(refused(&edit), ImportError::Edited { line: 6, index: 2 });
@@ -222,10 +223,10 @@ mod tests {
         assert!(matches!(refused(&|lines| lines[5].clear()), ImportError::Malformed { line: 6, .. }));
         let mut bob = TestChain::of(2);
         bob.append(entry(0));
-        let foreign = bob.anchor().to_hex();
+        let foreign = bob.sign_head().to_hex();
         assert_eq!(
             refused(&|lines| lines[1] = format!("{{\"anchor\":\"{foreign}\"}}")),
-            ImportError::ForeignAnchor { line: 2 }
+            ImportError::ForeignSignedHead { line: 2 }
         );
         let other_node = |lines: &mut Vec<String>| {
             lines.drain(1..3);
@@ -234,30 +235,31 @@ mod tests {
         assert_eq!(refused(&other_node), ImportError::Found { line: 2, finding: Finding::Unlinked { index: 0 } });
     }
 
-    /// The whole file was forged, without anchors. Only an anchor from another source reveals this.
+    /// The whole file was forged, without signed heads. Only a signed head from another source reveals this.
     #[test]
-    fn a_known_anchor_reveals_a_forged_file() {
+    fn a_known_signed_head_reveals_a_forged_file() {
         let world = world(false);
         let mut forged = TestChain::new();
         (0..10).for_each(|n| forged.append(entry(n + u64::from(n > 2))));
         let lines = lines(&forged);
         assert!(read(&lines, &[]).is_ok());
         let rewritten = Finding::Rewritten { after: None, anchored: 3, started: None };
-        assert_eq!(read(&lines, &world.anchors).unwrap_err(), ImportError::Found { line: 5, finding: rewritten });
+        assert_eq!(read(&lines, &world.signed_heads).unwrap_err(), ImportError::Found { line: 5, finding: rewritten });
     }
 
     #[test]
-    fn an_older_export_is_valid_and_the_report_names_the_later_anchor() {
+    fn an_older_export_is_valid_and_the_report_names_the_later_signed_head() {
         let world = world(false);
         let mut older = TestChain::with(4);
-        older.anchor();
-        let (imported, _) = read(&lines(&older), &world.anchors).unwrap();
+        older.sign_head();
+        let (imported, _) = read(&lines(&older), &world.signed_heads).unwrap();
         assert_eq!((imported.report.last, imported.report.later), (Some(3), Some(8)));
         assert!(imported.report.is_whole() && imported.report.proves(3));
-        let (newest, _) = read(&lines(&world), &world.anchors).unwrap();
-        assert_eq!(newest.report.later, None, "there is no later anchor");
-        // The export lacks a record that one of its own anchors names. So it was truncated, despite its valid end line.
-        older.anchors.clone_from(&world.anchors);
+        let (newest, _) = read(&lines(&world), &world.signed_heads).unwrap();
+        assert_eq!(newest.report.later, None, "there is no later signed head");
+        // The export lacks a record that one of its own signed heads names. So it was truncated, despite its valid end
+        // line.
+        older.signed_heads.clone_from(&world.signed_heads);
         let gone = Finding::Truncated { stored: Some(3), anchored: 8, started: None };
         assert_eq!(read(&lines(&older), &[]).unwrap_err(), ImportError::Found { line: 8, finding: gone });
     }

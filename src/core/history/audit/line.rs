@@ -19,9 +19,9 @@ pub const LINE_BYTES_MAX: usize = 128 << 10;
 pub(super) enum Line {
     /// The first line.
     Header(Header),
-    /// An anchor, encoded in hex. The anchors follow the header.
+    /// A signed head, encoded in hex. The signed heads follow the header.
     Anchor(String),
-    /// A record. The records follow the anchors, in the order of the chain.
+    /// A record. The records follow the signed heads, in the order of the chain.
     Record(Box<RecordLine>),
     /// The last line. If it is missing, the file was truncated.
     End(End),

@@ -3,14 +3,14 @@
 //!
 //! Each [`Record`] contains the hash of the previous one, so a changed record no longer matches the next one. That
 //! alone is not enough, because an attacker with write access to the disk can compute all hashes again. So a node
-//! regularly signs the head of its chain, and gives this [`Anchor`] to other nodes. From then on, [`verify()`] detects
-//! every change to the records that the anchor covers.
+//! regularly signs the head of its chain, and gives this [`SignedHead`] to other nodes. From then on, [`verify()`]
+//! detects every change to the records that the signed head covers.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | [`record`], [`detail`] | a record, its limits and its encoding |
 //! | [`chain`], [`row`] | appending to a chain, loading it, and its keys on disk |
-//! | [`anchor`], [`retention`] | signed chain heads, and removing old records so that the rest can still be verified |
+//! | [`signed_head`], [`retention`] | signed chain heads, and removing old records so that the rest can still be verified |
 //! | [`verify`](mod@verify), [`walk`], [`finding`] | detecting deleted, edited, exchanged and cut-off records |
 //! | [`index`], [`query`] | finding records |
 //! | [`survey`], [`patterns`], [`tally`] | frequent, recurring and flapping conflicts, and how they were settled |
@@ -19,7 +19,6 @@
 //!
 //! Start reading in [`chain`]. `docs/cluster/audit.md` explains what a chain can prove and what it cannot.
 
-pub(crate) mod anchor;
 pub(crate) mod archive;
 pub mod chain;
 pub(crate) mod detail;
@@ -39,6 +38,7 @@ pub(crate) mod record;
 pub(crate) mod retention;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod row;
+pub(crate) mod signed_head;
 pub mod survey;
 pub(crate) mod tally;
 #[cfg(test)]
@@ -46,7 +46,6 @@ mod test_chain;
 pub mod verify;
 pub(crate) mod walk;
 
-pub use anchor::{Anchor, Check, Sign};
 pub use archive::Archive;
 pub use chain::{Chain, Head};
 pub use export::export;
@@ -62,5 +61,6 @@ pub use query::{Page, Query};
 pub use record::{Entry, Record, RecordError, RecordRef};
 pub use retention::{Base, Retention};
 pub use row::Row;
+pub use signed_head::{Check, Sign, SignedHead};
 pub use survey::{Survey, Window};
 pub use verify::{verify, verify_copy};

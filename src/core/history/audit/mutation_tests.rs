@@ -1,5 +1,5 @@
-//! These tests change the anchored part of a stored chain. Every change must be detected, even if the attacker
-//! computes all hashes again.
+//! These tests change the signed part of a stored chain. Every change must be detected, even if the attacker computes
+//! all hashes again.
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -9,7 +9,7 @@ use super::*;
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// A chain with 40 records from three process runs. There are several anchors, but the last 5 records have none.
+/// A chain with 40 records from three process runs. There are several signed heads, but the last 5 records have none.
 fn world(with_base: bool) -> TestChain {
     let mut world = TestChain::new();
     world.start(1);
@@ -20,7 +20,7 @@ fn world(with_base: bool) -> TestChain {
             _ => world.append(entry(n)),
         }
         if [8, 9, 20, 34].contains(&n) {
-            first = first.or(Some(world.anchor()));
+            first = first.or(Some(world.sign_head()));
         }
     }
     if let Some(first) = first.filter(|_| with_base) {
@@ -29,7 +29,7 @@ fn world(with_base: bool) -> TestChain {
     world
 }
 
-const LAST_ANCHOR: u64 = 34;
+const LAST_SIGNED: u64 = 34;
 
 fn rows(world: &TestChain) -> Rows {
     world.rows.clone().into_iter().collect()
@@ -40,7 +40,7 @@ fn at(rows: &Rows, index: u64) -> usize {
 }
 
 fn report(world: &TestChain, rows: &Rows) -> Report {
-    verify(world.node(), rows.iter().map(|(key, bytes)| (key, bytes)), &world.anchors, &check)
+    verify(world.node(), rows.iter().map(|(key, bytes)| (key, bytes)), &world.signed_heads, &check)
 }
 
 /// Applies `change` to the entries from `index` on, and computes all later hashes again. An attacker who controls the
@@ -110,14 +110,14 @@ fn any_mutation() -> impl Strategy<Value = Mutation> {
 }
 
 impl Mutation {
-    /// Applies the change at or before the last anchor.
+    /// Applies the change at or before the last signed head.
     fn apply(&self, world: &TestChain, rows: &Rows) -> Rows {
-        let key = row::key_of(LAST_ANCHOR);
-        let anchored = rows.iter().position(|(other, _)| *other == key).map_or(rows.len(), |place| place + 1);
+        let key = row::key_of(LAST_SIGNED);
+        let signed = rows.iter().position(|(other, _)| *other == key).map_or(rows.len(), |place| place + 1);
         let first = usize::from(world.chain.base().is_some());
         // Raw edits may also change the base. Mutations that recompute hashes change only records.
-        let any = |index: &prop::sample::Index| index.index(anchored);
-        let record = |index: &prop::sample::Index| first + index.index(anchored - first);
+        let any = |index: &prop::sample::Index| index.index(signed);
+        let record = |index: &prop::sample::Index| first + index.index(signed - first);
         let index_of = |place: usize| row::index_of(&rows[place].0).unwrap();
         let mut forged = rows.clone();
         match self {
@@ -172,7 +172,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_500))]
 
     #[test]
-    fn every_change_up_to_the_last_anchor_is_found(mutation in any_mutation(), with_base in any::<bool>()) {
+    fn every_change_up_to_the_last_signed_head_is_found(mutation in any_mutation(), with_base in any::<bool>()) {
         let world = world(with_base);
         let rows = rows(&world);
         let forged = mutation.apply(&world, &rows);
@@ -203,13 +203,13 @@ proptest! {
 }
 
 #[test]
-fn an_untouched_chain_verifies_and_is_proven_up_to_its_last_anchor() {
+fn an_untouched_chain_verifies_and_is_proven_up_to_its_last_signed_head() {
     for with_base in [false, true] {
         let world = world(with_base);
         let found = world.verify();
         let first = if with_base { 9 } else { 0 };
         assert!(found.is_whole(), "{found:?}");
-        assert_eq!(found.proven, [finding::Span { first, last: LAST_ANCHOR }]);
+        assert_eq!(found.proven, [finding::Span { first, last: LAST_SIGNED }]);
         assert_eq!((found.anchors, found.proves(35), found.proves(8)), (4, false, !with_base));
     }
 }
@@ -241,21 +241,21 @@ fn each_change_is_reported_with_its_index() {
     assert_eq!(found(&|rows| rows.insert(5, sound[5].clone())), [Finding::Duplicate { index: 5 }]);
     assert_eq!(found(&|rows| rows.push((vec![1, 2], vec![]))), [Finding::Foreign { key: "0102".into() }]);
     let truncated = |started| Finding::Truncated { stored: Some(27), anchored: 34, started };
-    assert_eq!(found(&|rows| rows.truncate(28)), [truncated(None)], "no process started after the anchor at 20");
+    assert_eq!(found(&|rows| rows.truncate(28)), [truncated(None)], "no process started after the signed head at 20");
     let reseal = |rows: &mut Rows| rows[7].1 = entry(99).encode(7, &Record::decode(&sound[7].1).unwrap().previous).0;
     assert_eq!(found(&reseal), [Finding::Unlinked { index: 8 }], "record 8 refers to the original record 7");
-    let anew = |after, anchored, started| Finding::Rewritten { after, anchored, started };
+    let anew = |after, signed, started| Finding::Rewritten { after, anchored: signed, started };
     assert_eq!(
         rewrite(10, &|entries| entries[0].actor = "mallory".into()),
         [anew(Some(9), 20, Some(15)), anew(Some(9), 34, Some(15))]
     );
-    assert_eq!(rewrite(36, &|entries| entries[0].actor = "mallory".into()), [], "after the last anchor");
+    assert_eq!(rewrite(36, &|entries| entries[0].actor = "mallory".into()), [], "after the last signed head");
 }
 
 #[test]
 fn a_restored_disk_is_reported_with_the_index_of_the_restart() {
     let mut world = world(false);
-    let anchored = world.anchor();
+    let signed = world.sign_head();
     world.rows.retain(|key, _| row::index_of(key).is_some_and(|index| index < 37));
     let (chain, _) = Chain::load(world.node(), &world.rows, &check, |_| {});
     world.chain = chain;
@@ -264,22 +264,22 @@ fn a_restored_disk_is_reported_with_the_index_of_the_restart() {
     assert_eq!(world.verify().findings, [cut_off]);
     (0..3).for_each(|n| world.append(entry(n)));
     let found = world.verify().findings;
-    assert_eq!(found, [Finding::Rewritten { after: Some(34), anchored: anchored.index, started: Some(37) }]);
+    assert_eq!(found, [Finding::Rewritten { after: Some(34), anchored: signed.index, started: Some(37) }]);
 }
 
 #[test]
-fn a_chain_of_another_node_or_a_foreign_anchor_does_not_pass() {
+fn a_chain_of_another_node_or_a_foreign_signed_head_does_not_pass() {
     let (alice, mut bob) = (world(false), TestChain::of(2));
     (0..5).for_each(|n| bob.append(entry(n)));
     let found = verify(alice.node(), &bob.rows, &[], &check);
     assert_eq!(found.findings, [Finding::Unlinked { index: 0 }]);
-    let found = verify(bob.node(), &bob.rows, &alice.anchors[..1], &check);
+    let found = verify(bob.node(), &bob.rows, &alice.signed_heads[..1], &check);
     assert_eq!(found.findings, [Finding::RefusedAnchor { index: 8 }]);
-    let claimed = Anchor::sign(bob.node(), 4, bob.chain.head().unwrap().hash, 0, &alice.signer.sign());
+    let claimed = SignedHead::sign(bob.node(), 4, bob.chain.head().unwrap().hash, 0, &alice.signer.sign());
     let found = verify(bob.node(), &bob.rows, &[claimed], &check);
     assert_eq!((found.findings, found.proven), (vec![Finding::RefusedAnchor { index: 4 }], vec![]));
-    let two = Anchor::sign(bob.node(), 2, [1; 32], 0, &bob.signer.sign());
-    let other = Anchor::sign(bob.node(), 2, [2; 32], 0, &bob.signer.sign());
+    let two = SignedHead::sign(bob.node(), 2, [1; 32], 0, &bob.signer.sign());
+    let other = SignedHead::sign(bob.node(), 2, [2; 32], 0, &bob.signer.sign());
     assert!(verify(bob.node(), &bob.rows, &[two, other], &check).findings.contains(&Finding::Forked { index: 2 }));
 }
 
@@ -297,9 +297,9 @@ fn a_base_needs_a_valid_signature() {
         matches!(findings[..], [Finding::BadBase { .. }, Finding::Deleted { first: 0, last: 8 }])
     };
     assert!(wrong(found(&|rows| rows[0].1[60] ^= 1)));
-    // The base was replaced with a later anchor, to hide the records in between.
+    // The base was replaced with a later signed head, to hide the records in between.
     let hide = |rows: &mut Rows| {
-        let base = Base { anchor: world.anchors[2], ..*world.chain.base().unwrap() };
+        let base = Base { signed_head: world.signed_heads[2], ..*world.chain.base().unwrap() };
         *rows = [&[(row::BASE_KEY.to_vec(), base.encode())], &sound[at(&sound, 21)..]].concat();
     };
     assert!(matches!(found(&hide)[..], [Finding::BadBase { .. }, Finding::Deleted { first: 0, last: 20 }]));
@@ -309,7 +309,7 @@ fn a_base_needs_a_valid_signature() {
 fn leftover_records_of_an_interrupted_cut_are_reported() {
     let mut world = world(false);
     let before = world.rows.clone();
-    world.cut(&world.anchors[1].clone());
+    world.cut(&world.signed_heads[1].clone());
     assert!(world.verify().is_whole());
     world.rows.extend(before.into_iter().filter(|(key, _)| row::index_of(key).is_some_and(|i| (4..10).contains(&i))));
     assert_eq!(world.verify().findings, [Finding::Leftover { first: 4, last: 9 }]);

@@ -2,12 +2,12 @@
 
 use folkmoot_base::ParseError;
 
-use super::anchor::{Anchor, Check};
 use super::chain::Head;
 use super::hash::{Hash, from_hex};
-use super::import::{ANCHORS_MAX, ImportError, Imported};
+use super::import::{ImportError, Imported, SIGNED_HEADS_MAX};
 use super::line::{End, FORMAT, Header, LINE_BYTES_MAX, Line, RecordLine, read_record};
 use super::row::{BASE_KEY, Row, imported_key, key_of};
+use super::signed_head::{Check, SignedHead};
 use super::walk::Walk;
 use crate::clock::NodeId;
 use crate::document::json;
@@ -25,17 +25,17 @@ pub(super) struct Reader<I> {
 impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
     pub fn chain(
         mut self,
-        known: &[Anchor],
+        known: &[SignedHead],
         check: Check<'_>,
         held: StoredHead<'_>,
         keep: &mut dyn FnMut(Row),
     ) -> Result<Imported, ImportError> {
         let (node, base) = self.header()?;
         let held = held(&node)?;
-        let (mut anchors, mut next) = self.anchors(&node, check)?;
-        let own = anchors.iter().map(|anchor| anchor.index).max();
-        anchors.extend(known.iter().filter(|anchor| anchor.node == node));
-        let mut walk = Walk::new(node, &anchors, check);
+        let (mut signed_heads, mut next) = self.signed_heads(&node, check)?;
+        let own = signed_heads.iter().map(|signed_head| signed_head.index).max();
+        signed_heads.extend(known.iter().filter(|signed_head| signed_head.node == node));
+        let mut walk = Walk::new(node, &signed_heads, check);
         self.refuse_findings(&walk)?;
         if let Some(base) = base {
             walk.row(BASE_KEY, &base);
@@ -62,11 +62,11 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
             return Err(ImportError::NotBeyond { held: held.index });
         }
         let (base, head) = (walk.base(), walk.head());
-        // An anchor from `known` may be newer than the last record of the file. An anchor in the file must not be.
+        // A signed head from `known` may be newer than the last record of the file. One in the file must not be.
         let report = walk.finish_copy(own);
         match report.findings.first() {
             Some(finding) => Err(ImportError::Found { line: self.line, finding: finding.clone() }),
-            None => Ok(Imported { node, base, head, anchors, report }),
+            None => Ok(Imported { node, base, head, signed_heads, report }),
         }
     }
 
@@ -96,22 +96,22 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
         Ok((node, base))
     }
 
-    /// Reads the anchors. Also returns the first line that is not an anchor.
-    fn anchors(&mut self, node: &NodeId, check: Check<'_>) -> Result<(Vec<Anchor>, Line), ImportError> {
-        let mut anchors = Vec::new();
+    /// Reads the signed heads. Also returns the first line that is not a signed head.
+    fn signed_heads(&mut self, node: &NodeId, check: Check<'_>) -> Result<(Vec<SignedHead>, Line), ImportError> {
+        let mut signed_heads = Vec::new();
         loop {
             let hex = match self.line()? {
                 Line::Anchor(hex) => hex,
-                next => return Ok((anchors, next)),
+                next => return Ok((signed_heads, next)),
             };
-            let anchor = Anchor::from_hex(&hex).map_err(|error| self.malformed(&error.to_string()))?;
-            if anchor.node != *node || !anchor.verify(check) {
-                return Err(ImportError::ForeignAnchor { line: self.line });
+            let signed_head = SignedHead::from_hex(&hex).map_err(|error| self.malformed(&error.to_string()))?;
+            if signed_head.node != *node || !signed_head.verify(check) {
+                return Err(ImportError::ForeignSignedHead { line: self.line });
             }
-            if anchors.len() == ANCHORS_MAX {
-                return Err(ImportError::ManyAnchors { line: self.line });
+            if signed_heads.len() == SIGNED_HEADS_MAX {
+                return Err(ImportError::ManySignedHeads { line: self.line });
             }
-            anchors.push(anchor);
+            signed_heads.push(signed_head);
         }
     }
 

@@ -38,7 +38,7 @@ pub struct TestChain {
     pub signer: Signer,
     pub chain: Chain,
     pub rows: BTreeMap<Vec<u8>, Vec<u8>>,
-    pub anchors: Vec<Anchor>,
+    pub signed_heads: Vec<SignedHead>,
 }
 
 impl TestChain {
@@ -48,7 +48,7 @@ impl TestChain {
 
     pub fn of(seed: u8) -> Self {
         let signer = Signer::new(seed);
-        Self { chain: Chain::new(signer.node()), signer, rows: BTreeMap::new(), anchors: Vec::new() }
+        Self { chain: Chain::new(signer.node()), signer, rows: BTreeMap::new(), signed_heads: Vec::new() }
     }
 
     pub fn with(records: u64) -> Self {
@@ -76,17 +76,17 @@ impl TestChain {
         self.chain.stored(appended.head.index);
     }
 
-    /// Signs the head and stores the anchor, as other nodes do.
-    pub fn anchor(&mut self) -> Anchor {
-        let anchor = self.chain.anchor(1_000, &self.signer.sign()).expect("something new is stored");
-        self.anchors.push(anchor);
-        anchor
+    /// Signs the head and stores the result, as other nodes do.
+    pub fn sign_head(&mut self) -> SignedHead {
+        let signed_head = self.chain.sign_head(1_000, &self.signer.sign()).expect("something new is stored");
+        self.signed_heads.push(signed_head);
+        signed_head
     }
 
-    /// Removes the records up to `anchor`.
-    pub fn cut(&mut self, anchor: &Anchor) {
-        let row = self.rows[&row::key_of(anchor.index)[..]].clone();
-        let cut = self.chain.cut(anchor, &row, "operator", 2_000, &self.signer.sign(), &check).expect("a cut");
+    /// Removes the records up to `signed_head`.
+    pub fn cut(&mut self, signed_head: &SignedHead) {
+        let row = self.rows[&row::key_of(signed_head.index)[..]].clone();
+        let cut = self.chain.cut(signed_head, &row, "operator", 2_000, &self.signer.sign(), &check).expect("a cut");
         for key in cut.removals() {
             self.rows.remove(&key[..]);
         }
@@ -95,7 +95,7 @@ impl TestChain {
     }
 
     pub fn verify(&self) -> Report {
-        verify(self.node(), &self.rows, &self.anchors, &check)
+        verify(self.node(), &self.rows, &self.signed_heads, &check)
     }
 }
 

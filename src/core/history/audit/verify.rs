@@ -1,42 +1,42 @@
 //! Verifies chains.
 
-use super::anchor::{Anchor, Check};
 use super::finding::Report;
+use super::signed_head::{Check, SignedHead};
 use super::walk::Walk;
 use crate::clock::NodeId;
 
-/// Checks the rows of `node`'s chain against each other and against `anchors`. `rows` must be sorted by key. Up to the
-/// last anchor, the report names every record that was deleted, edited, replaced, reordered or cut off. In later
-/// records, an attacker can hide changes by computing the hashes again.
+/// Checks the rows of `node`'s chain against each other and against `signed_heads`. `rows` must be sorted by key. Up to
+/// the last signed head, the report names every record that was deleted, edited, replaced, reordered or cut off. In
+/// later records, an attacker can hide changes by computing the hashes again.
 ///
-/// Get the anchors from other nodes, and not from the disk that you want to check.
+/// Get the signed heads from other nodes, and not from the disk that you want to check.
 pub fn verify<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     node: NodeId,
     rows: impl IntoIterator<Item = (K, V)>,
-    anchors: &[Anchor],
+    signed_heads: &[SignedHead],
     check: Check<'_>,
 ) -> Report {
-    walked(node, rows, anchors, check).finish()
+    walked(node, rows, signed_heads, check).finish()
 }
 
-/// Like [`verify`], but for a copy of a chain. The node may have added records since the copy was made. So anchors
-/// after the copy's last record are not a fault. [`Report::later`] contains the index of the newest such anchor.
+/// Like [`verify`], but for a copy of a chain. The node may have added records since the copy was made. So signed heads
+/// after the copy's last record are not a fault. [`Report::later`] contains the index of the newest such signed head.
 pub fn verify_copy<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     node: NodeId,
     rows: impl IntoIterator<Item = (K, V)>,
-    anchors: &[Anchor],
+    signed_heads: &[SignedHead],
     check: Check<'_>,
 ) -> Report {
-    walked(node, rows, anchors, check).finish_copy(None)
+    walked(node, rows, signed_heads, check).finish_copy(None)
 }
 
 fn walked<'a, K: AsRef<[u8]>, V: AsRef<[u8]>>(
     node: NodeId,
     rows: impl IntoIterator<Item = (K, V)>,
-    anchors: &[Anchor],
+    signed_heads: &[SignedHead],
     check: Check<'a>,
 ) -> Walk<'a> {
-    let mut walk = Walk::new(node, anchors, check);
+    let mut walk = Walk::new(node, signed_heads, check);
     for (key, bytes) in rows {
         walk.row(key.as_ref(), bytes.as_ref());
     }

@@ -1,26 +1,27 @@
-//! Checks the rows of a chain against its anchors, in a single pass. The rows must be sorted by key.
+//! Checks the rows of a chain against its signed heads, in a single pass. The rows must be sorted by key.
 //!
-//! An anchor proves its record. The record's `previous` hash proves the one before it, and so on, back to the base or
-//! to the first broken link. So the walk remembers where the current unbroken *run* of records started. Each matching
-//! anchor proves the whole run up to its record.
+//! A signed head proves its record. The record's `previous` hash proves the one before it, and so on, back to the base
+//! or to the first broken link. So the walk remembers where the current unbroken *run* of records started. Each
+//! matching signed head proves the whole run up to its record.
 
 use super::Kind;
-use super::anchor::{Anchor, Check};
 use super::chain::{Head, debris};
 use super::finding::{FINDINGS_MAX, Finding, Report, Span};
 use super::hash::{Hash, genesis};
 use super::record::RecordRef;
 use super::retention::Base;
 use super::row::{BASE_KEY, index_of};
+use super::signed_head::{Check, SignedHead};
 use crate::clock::NodeId;
 
 /// Takes the rows one by one and returns a report at the end.
 pub struct Walk<'a> {
     node: NodeId,
     check: Check<'a>,
-    /// The verified anchors, sorted by index. No index occurs twice. `anchor_at` points to the next anchor to check.
-    anchors: Vec<Anchor>,
-    anchor_at: usize,
+    /// The verified signed heads, sorted by index. No index occurs twice. `signed_head_at` points to the next one to
+    /// check.
+    signed_heads: Vec<SignedHead>,
+    signed_head_at: usize,
     base: Option<Base>,
     head: Option<Head>,
     /// The index that should come next.
@@ -32,7 +33,7 @@ pub struct Walk<'a> {
     link: Option<Hash>,
     /// The first index of the current unbroken run.
     run: u64,
-    /// The last record that matched its anchor.
+    /// The last record that matched its signed head.
     matched: Option<u64>,
     /// The first process start after the record `matched`.
     started: Option<u64>,
@@ -46,12 +47,12 @@ impl std::fmt::Debug for Walk<'_> {
 }
 
 impl<'a> Walk<'a> {
-    pub fn new(node: NodeId, anchors: &[Anchor], check: Check<'a>) -> Self {
+    pub fn new(node: NodeId, signed_heads: &[SignedHead], check: Check<'a>) -> Self {
         let mut walk = Self {
             node,
             check,
-            anchors: Vec::new(),
-            anchor_at: 0,
+            signed_heads: Vec::new(),
+            signed_head_at: 0,
             base: None,
             head: None,
             expected: 0,
@@ -62,7 +63,7 @@ impl<'a> Walk<'a> {
             started: None,
             report: Report::default(),
         };
-        walk.take_anchors(anchors);
+        walk.take_signed_heads(signed_heads);
         walk
     }
 
@@ -71,18 +72,18 @@ impl<'a> Walk<'a> {
         Self { anywhere: true, ..Self::new(node, &[], check) }
     }
 
-    fn take_anchors(&mut self, anchors: &[Anchor]) {
-        let mut sorted = anchors.to_vec();
-        sorted.sort_by_key(|anchor| (anchor.index, anchor.hash, anchor.at_ms));
-        for anchor in sorted {
-            if anchor.node != self.node || !anchor.verify(self.check) {
-                self.report.note(Finding::RefusedAnchor { index: anchor.index });
+    fn take_signed_heads(&mut self, signed_heads: &[SignedHead]) {
+        let mut sorted = signed_heads.to_vec();
+        sorted.sort_by_key(|signed_head| (signed_head.index, signed_head.hash, signed_head.at_ms));
+        for signed_head in sorted {
+            if signed_head.node != self.node || !signed_head.verify(self.check) {
+                self.report.note(Finding::RefusedAnchor { index: signed_head.index });
                 continue;
             }
-            match self.anchors.last().filter(|last| last.index == anchor.index) {
-                None => self.anchors.push(anchor),
-                Some(last) if last.hash == anchor.hash => {}
-                Some(_) => self.report.note(Finding::Forked { index: anchor.index }),
+            match self.signed_heads.last().filter(|last| last.index == signed_head.index) {
+                None => self.signed_heads.push(signed_head),
+                Some(last) if last.hash == signed_head.hash => {}
+                Some(_) => self.report.note(Finding::Forked { index: signed_head.index }),
             }
         }
     }
@@ -120,7 +121,7 @@ impl<'a> Walk<'a> {
     fn take_base(&mut self, bytes: &[u8]) {
         let error = match Base::decode(bytes) {
             Err(error) => error.to_string(),
-            Ok(base) if base.anchor.node != self.node => "it belongs to another node".to_owned(),
+            Ok(base) if base.signed_head.node != self.node => "it belongs to another node".to_owned(),
             Ok(base) if !base.verify(self.check) => "its signature is wrong".to_owned(),
             Ok(_) if self.report.records > 0 || self.base.is_some() => "it is not the first row".to_owned(),
             Ok(base) => return self.start_after(base),
@@ -129,7 +130,7 @@ impl<'a> Walk<'a> {
     }
 
     fn start_after(&mut self, base: Base) {
-        let Anchor { index, hash, .. } = base.anchor;
+        let SignedHead { index, hash, .. } = base.signed_head;
         self.base = Some(base);
         self.report.base = Some(index);
         self.head = Some(Head { index, hash });
@@ -137,19 +138,21 @@ impl<'a> Walk<'a> {
         self.matched = Some(index);
         self.run = index + 1;
         self.expected = index + 1;
-        while let Some(anchor) = self.anchors.get(self.anchor_at).filter(|anchor| anchor.index <= index) {
-            match anchor.index == index {
+        while let Some(signed_head) =
+            self.signed_heads.get(self.signed_head_at).filter(|signed_head| signed_head.index <= index)
+        {
+            match signed_head.index == index {
                 false => self.report.anchors_before_base += 1,
-                true if anchor.hash == hash => self.report.anchors += 1,
+                true if signed_head.hash == hash => self.report.anchors += 1,
                 true => self.report.note(Finding::Forked { index }),
             }
-            self.anchor_at += 1;
+            self.signed_head_at += 1;
         }
     }
 
     /// Returns true if `index` is at least the expected index. Reports skipped records as deleted.
     fn in_order(&mut self, index: u64) -> bool {
-        if self.base.is_some_and(|base| index <= base.anchor.index) {
+        if self.base.is_some_and(|base| index <= base.signed_head.index) {
             self.leftover(index);
             return false;
         }
@@ -201,7 +204,7 @@ impl<'a> Walk<'a> {
         if record.kind == Kind::Started && self.started.is_none() {
             self.started = Some(index);
         }
-        self.meet_anchor(index, &hash);
+        self.meet_signed_head(index, &hash);
         Some(record)
     }
 
@@ -212,14 +215,18 @@ impl<'a> Walk<'a> {
         None
     }
 
-    fn meet_anchor(&mut self, index: u64, hash: &Hash) {
-        // Skip the anchors of missing or broken rows. These rows already have their own findings.
-        while self.anchors.get(self.anchor_at).is_some_and(|anchor| anchor.index < index) {
-            self.anchor_at += 1;
+    fn meet_signed_head(&mut self, index: u64, hash: &Hash) {
+        // Skip the signed heads of missing or broken rows. These rows already have their own findings.
+        while self.signed_heads.get(self.signed_head_at).is_some_and(|signed_head| signed_head.index < index) {
+            self.signed_head_at += 1;
         }
-        let Some(anchor) = self.anchors.get(self.anchor_at).filter(|anchor| anchor.index == index) else { return };
-        self.anchor_at += 1;
-        if anchor.hash == *hash {
+        let Some(signed_head) =
+            self.signed_heads.get(self.signed_head_at).filter(|signed_head| signed_head.index == index)
+        else {
+            return;
+        };
+        self.signed_head_at += 1;
+        if signed_head.hash == *hash {
             self.report.anchors += 1;
             self.prove(index);
             (self.matched, self.started) = (Some(index), None);
@@ -241,16 +248,17 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Finishes the check of a node's own chain, which must reach every anchor.
+    /// Finishes the check of a node's own chain, which must reach every signed head.
     pub fn finish(mut self) -> Report {
-        if let Some(anchored) = self.beyond() {
-            self.cut_off(anchored);
+        if let Some(signed) = self.beyond() {
+            self.cut_off(signed);
         }
         self.report
     }
 
-    /// Finishes the check of a copy. The original chain may have grown, so anchors of later records are not a fault.
-    /// `own` is the index of the newest anchor in the copy itself. A copy that ends before this index was truncated.
+    /// Finishes the check of a copy. The original chain may have grown, so signed heads of later records are not a
+    /// fault. `own` is the index of the newest signed head in the copy itself. A copy that ends before this index was
+    /// truncated.
     pub fn finish_copy(mut self, own: Option<u64>) -> Report {
         match self.beyond() {
             Some(_) if own > self.last() => self.cut_off(own.unwrap_or_default()),
@@ -264,13 +272,13 @@ impl<'a> Walk<'a> {
         self.report.last.or(self.report.base)
     }
 
-    /// Returns the index of the newest anchored record, if the checked rows end before this record.
+    /// Returns the index of the newest signed record, if the checked rows end before this record.
     fn beyond(&self) -> Option<u64> {
-        self.anchors.last().map(|anchor| anchor.index).filter(|anchored| Some(*anchored) > self.last())
+        self.signed_heads.last().map(|signed_head| signed_head.index).filter(|signed| Some(*signed) > self.last())
     }
 
-    fn cut_off(&mut self, anchored: u64) {
+    fn cut_off(&mut self, signed: u64) {
         let (stored, started) = (self.last(), self.started);
-        self.report.note(Finding::Truncated { stored, anchored, started });
+        self.report.note(Finding::Truncated { stored, anchored: signed, started });
     }
 }

@@ -62,7 +62,7 @@ async fn only_a_changed_document_or_a_bad_file_needs_a_new_checkpoint() {
     let ((node, writer), mut series) = (node_with_writer(dir.path()).await, Series::default());
     let data = node.data();
     assert!(!writer.confirm_last(data, &mut series).await, "there is no checkpoint yet");
-    // The node's own writes, such as the anchor of its audit, can come at any time.
+    // The node's own writes, such as the signed head of its audit, can come at any time.
     let settle = async |series: &mut Series| {
         for lock in 0..5 {
             let view = writer.create(data, series, None).await.unwrap();

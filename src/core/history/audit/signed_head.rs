@@ -1,12 +1,13 @@
-//! Anchors. In an anchor, a node signs the index and the hash of one record of its chain.
+//! A *signed head* is a node's signature over the index and the hash of one record of its chain. The HTTP API and
+//! exports call it an anchor.
 //!
 //! ```text
-//! anchor     version u8 | node (32) | index varint | hash (32) | at_ms varint | signature (64)
-//! signed     blake3(tag of an anchor, node | index u64 BE | hash | at_ms u64 BE)
+//! head       version u8 | node (32) | index varint | hash (32) | at_ms varint | signature (64)
+//! signed     blake3(tag of a signed head, node | index u64 BE | hash | at_ms u64 BE)
 //! ```
 //!
-//! Other nodes store the anchor. So they can detect if the signer changes its chain later. This module does not
-//! distribute anchors.
+//! Other nodes store the signed head. So they can detect if the signer changes its chain later. This module does not
+//! distribute signed heads.
 
 use super::hash::{Hash, Tag, from_hex};
 use super::row::INDEX_MAX;
@@ -22,10 +23,10 @@ pub type Check<'a> = &'a dyn Fn(&NodeId, &[u8; 32], &[u8; 64]) -> bool;
 
 /// A node's signed statement that its chain has a certain record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Anchor {
+pub struct SignedHead {
     /// The node that wrote the chain.
     pub node: NodeId,
-    /// The anchored record. The anchor also covers all records before it.
+    /// The signed record. The signature also covers all records before it.
     pub index: u64,
     /// The hash of the record, which also covers all earlier ones.
     pub hash: Hash,
@@ -35,12 +36,12 @@ pub struct Anchor {
     pub signature: [u8; 64],
 }
 
-impl Anchor {
-    /// Makes the anchor of the record with this index and hash.
+impl SignedHead {
+    /// Signs the record with this index and hash.
     pub fn sign(node: NodeId, index: u64, hash: Hash, at_ms: u64, sign: Sign<'_>) -> Self {
-        let mut anchor = Self { node, index, hash, at_ms, signature: [0; 64] };
-        anchor.signature = sign(&anchor.message());
-        anchor
+        let mut signed_head = Self { node, index, hash, at_ms, signature: [0; 64] };
+        signed_head.signature = sign(&signed_head.message());
+        signed_head
     }
 
     /// Verifies the signature of the node.
@@ -49,7 +50,7 @@ impl Anchor {
     }
 
     fn message(&self) -> [u8; 32] {
-        Tag::Anchor.hash(&self.fields())
+        Tag::SignedHead.hash(&self.fields())
     }
 
     /// Encodes all fields except the signature. Each field has a fixed length.
@@ -74,7 +75,7 @@ impl Anchor {
         writer.bytes
     }
 
-    /// Decodes an anchor, without checking its signature. Check it with [`Anchor::verify`].
+    /// Decodes a signed head, without checking the signature. Check it with [`SignedHead::verify`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let version = reader.u8()?;
@@ -87,16 +88,16 @@ impl Anchor {
         Ok(Self { node, index, hash, at_ms, signature })
     }
 
-    /// The encoded anchor in hex, for documents, files and people.
+    /// The encoded signed head in hex, for documents, files and people.
     pub fn to_hex(&self) -> String {
         hex::encode(self.encode())
     }
 
-    /// Decodes an anchor from hexadecimal text.
+    /// Decodes a signed head from hexadecimal text.
     pub fn from_hex(text: &str) -> Result<Self, DecodeError> {
-        // An anchor has at most 1 + 32 + 10 + 32 + 10 + 64 bytes. Each byte takes two hex digits.
+        // A signed head has at most 1 + 32 + 10 + 32 + 10 + 64 bytes. Each byte takes two hex digits.
         let bytes = Some(text).filter(|text| text.len() <= 2 * 149).and_then(from_hex);
-        Self::decode(&bytes.ok_or(DecodeError::Bounds("an anchor's hex digits"))?)
+        Self::decode(&bytes.ok_or(DecodeError::Bounds("a signed head's hex digits"))?)
     }
 }
 
@@ -106,29 +107,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changing_any_field_invalidates_an_anchor() {
+    fn changing_any_field_invalidates_a_signed_head() {
         let (alice, bob) = (Signer::new(1), Signer::new(2));
-        let anchor = Anchor::sign(alice.node(), 300, [7; 32], 5, &alice.sign());
-        assert_eq!(Anchor::decode(&anchor.encode()), Ok(anchor));
-        assert_eq!(Anchor::from_hex(&anchor.to_hex()), Ok(anchor));
-        assert!(anchor.verify(&check));
+        let signed_head = SignedHead::sign(alice.node(), 300, [7; 32], 5, &alice.sign());
+        assert_eq!(SignedHead::decode(&signed_head.encode()), Ok(signed_head));
+        assert_eq!(SignedHead::from_hex(&signed_head.to_hex()), Ok(signed_head));
+        assert!(signed_head.verify(&check));
         for forged in [
-            Anchor { node: bob.node(), ..anchor },
-            Anchor { index: 301, ..anchor },
-            Anchor { hash: [8; 32], ..anchor },
-            Anchor { at_ms: 6, ..anchor },
+            SignedHead { node: bob.node(), ..signed_head },
+            SignedHead { index: 301, ..signed_head },
+            SignedHead { hash: [8; 32], ..signed_head },
+            SignedHead { at_ms: 6, ..signed_head },
         ] {
             assert!(!forged.verify(&check), "{forged:?}");
         }
-        assert!(Anchor::from_hex(&"0".repeat(1_000)).is_err());
+        assert!(SignedHead::from_hex(&"0".repeat(1_000)).is_err());
     }
 
-    /// The same key also signs other 32-byte hashes, such as batch hashes. These signatures must be invalid in anchors.
+    /// The same key also signs other 32-byte hashes, such as batch hashes. These signatures must be invalid in signed
+    /// heads.
     #[test]
-    fn a_signature_without_the_anchor_tag_is_invalid() {
+    fn a_signature_without_the_signed_head_tag_is_invalid() {
         let alice = Signer::new(1);
-        let mut anchor = Anchor::sign(alice.node(), 1, [7; 32], 5, &alice.sign());
-        anchor.signature = (alice.sign())(blake3::hash(&anchor.fields()).as_bytes());
-        assert!(!anchor.verify(&check));
+        let mut signed_head = SignedHead::sign(alice.node(), 1, [7; 32], 5, &alice.sign());
+        signed_head.signature = (alice.sign())(blake3::hash(&signed_head.fields()).as_bytes());
+        assert!(!signed_head.verify(&check));
     }
 }

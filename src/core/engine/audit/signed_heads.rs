@@ -1,0 +1,108 @@
+//! Stores the signed heads of all members, including this node. Many nodes store each one, so no single node can change
+//! it.
+//!
+//! Each signed head is a row in the tree `audit`, with the key `01 | node (32) | index u64 BE | hash (32)`. These keys
+//! sort after this node's chain and before the imported chains. If two signed heads have the same index but different
+//! hashes, both are kept, because they prove a fork.
+
+use std::collections::BTreeMap;
+
+use super::rows::Rows;
+use crate::clock::NodeId;
+use crate::history::audit::{Hash, SignedHead};
+
+const PREFIX: u8 = 1;
+/// The maximum number of signed heads to keep for another node. Above this limit, half of the older signed heads are
+/// removed. A node publishes at most one signed head per minute, so the last half hour has no gaps. A signed head takes
+/// about 150 bytes.
+pub const SIGNED_HEADS_OF_NODE_MAX: usize = 64;
+/// The maximum number of its own signed heads that this node keeps. Together they take about 300 KB. The node can
+/// delete old records only up to one of these signed heads.
+pub const OWN_SIGNED_HEADS_MAX: usize = 2_048;
+/// The maximum number of nodes whose signed heads are stored. A signed head takes about 300 bytes in memory. With 64
+/// signed heads for each node, the total is about 80 MB.
+pub const NODES_MAX: usize = 4_096;
+
+#[derive(Debug, Default)]
+pub struct SignedHeads {
+    of: BTreeMap<NodeId, BTreeMap<(u64, Hash), SignedHead>>,
+}
+
+pub(super) fn is_key(key: &[u8]) -> bool {
+    key.first() == Some(&PREFIX)
+}
+
+fn key_of(signed_head: &SignedHead) -> Vec<u8> {
+    [&[PREFIX][..], &signed_head.node.0, &signed_head.index.to_be_bytes(), &signed_head.hash].concat()
+}
+
+impl SignedHeads {
+    /// Signed heads of a node, oldest first.
+    pub fn of(&self, node: &NodeId) -> impl Iterator<Item = &SignedHead> {
+        self.of.get(node).into_iter().flat_map(BTreeMap::values)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &SignedHead> {
+        self.of.values().flat_map(BTreeMap::values)
+    }
+
+    /// If the limit keeps a present member out, drops the signed heads of a departed one. Its document still has the
+    /// last.
+    pub(super) fn make_room(&mut self, node: &NodeId, has_left: impl Fn(&NodeId) -> bool, rows: &mut Rows) {
+        if self.of.len() >= NODES_MAX && !self.of.contains_key(node) && !has_left(node) {
+            let departed = self.of.keys().copied().find(has_left);
+            let dropped = departed.and_then(|departed| self.of.remove(&departed)).unwrap_or_default();
+            dropped.values().for_each(|signed_head| rows.remove(key_of(signed_head)));
+        }
+    }
+
+    /// Stores a new signed head. The caller must have checked its signature.
+    pub(super) fn hold(&mut self, signed_head: &SignedHead, own: bool, rows: &mut Rows) {
+        let is_one_too_many = !self.of.contains_key(&signed_head.node) && self.of.len() >= NODES_MAX;
+        if !own && (is_one_too_many || rows.is_full()) {
+            return;
+        }
+        let held = self.of.entry(signed_head.node).or_default();
+        if held.insert((signed_head.index, signed_head.hash), *signed_head).is_some() {
+            return;
+        }
+        rows.put(key_of(signed_head), signed_head.encode());
+        let most = if own { OWN_SIGNED_HEADS_MAX } else { SIGNED_HEADS_OF_NODE_MAX };
+        if held.len() > most {
+            let thinned: Vec<(u64, Hash)> = held.keys().take(most / 2).step_by(2).copied().collect();
+            for gone in thinned.iter().filter_map(|key| held.remove(key)) {
+                rows.remove(key_of(&gone));
+            }
+        }
+    }
+
+    /// Loads a row. Returns `None` if it is invalid.
+    pub(super) fn load(&mut self, bytes: &[u8]) -> Option<()> {
+        let signed_head = SignedHead::decode(bytes).ok()?;
+        self.of.entry(signed_head.node).or_default().insert((signed_head.index, signed_head.hash), signed_head);
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn signed_head(index: u64) -> SignedHead {
+        SignedHead { node: NodeId([7; 32]), index, hash: [index as u8; 32], at_ms: index, signature: [0; 64] }
+    }
+
+    #[test]
+    fn old_signed_heads_are_thinned_and_the_newest_all_kept() {
+        let (mut signed_heads, mut rows) = (SignedHeads::default(), Rows::default());
+        (0..1_000).for_each(|n| signed_heads.hold(&signed_head(n), false, &mut rows));
+        let held: Vec<u64> = signed_heads.of(&NodeId([7; 32])).map(|signed_head| signed_head.index).collect();
+        assert!(held.len() <= SIGNED_HEADS_OF_NODE_MAX && held.ends_with(&[997, 998, 999]), "{held:?}");
+        assert!(held[0] < 900, "some of the old ones stay: {held:?}");
+        let kept: Vec<_> = rows.take().into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+        assert_eq!(kept.len(), held.len());
+        let mut read = SignedHeads::default();
+        kept.iter().for_each(|(key, value)| assert!(is_key(key) && read.load(value).is_some()));
+        assert_eq!(read.iter().collect::<Vec<_>>(), signed_heads.iter().collect::<Vec<_>>());
+    }
+}
