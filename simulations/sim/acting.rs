@@ -276,10 +276,10 @@ impl Acting {
     fn actor_wrote(&mut self, world: &mut World, copy: usize, document: String, change: String, is_main: bool) {
         let ActorCopy { actor, host, .. } = self.copies[copy];
         self.acted.extend(is_main.then_some(actor));
-        if world.tally.writes == 0 {
+        if world.statistics.writes == 0 {
             world.spread_begins();
         }
-        world.tally.writes += 1;
+        world.statistics.writes += 1;
         let change = format!("{change} (by {})", world.plan.scenario.actors[actor].name);
         world.note(host, None, What::Event, || format!("{document}: {change}"));
         world.record_write(host, document, change);

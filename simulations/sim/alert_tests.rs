@@ -319,7 +319,7 @@ fn no_alert_fires_in_normal_operation() {
     cluster.run_until(duration.0 / 1_000);
     let count = |probe| cluster.world().probes.count(probe);
     let work = [
-        ("writes", cluster.world().tally.writes),
+        ("writes", cluster.world().statistics.writes),
         ("locks that changed their holder", count(Probe::LockTaken)),
         ("conflicts that a person resolved", count(Probe::SettledByPerson)),
         ("checkpoints", cluster.checkpoints),

@@ -58,7 +58,7 @@ impl Clients {
         if world.now_us >= workload.until.us() || rate <= 0.0 {
             return;
         }
-        if world.tally.writes == 0 {
+        if world.statistics.writes == 0 {
             world.spread_begins();
         }
         let gap_us = self.rng.gap(1e6 / rate).max(1);
@@ -273,7 +273,7 @@ impl Driver {
             _ => None,
         };
         let Some(seq) = seq else { return false };
-        world.tally.writes += 1;
+        world.statistics.writes += 1;
         for (address, write) in &transaction.writes {
             world.record_write(home, address.to_string(), describe(write));
         }

@@ -188,7 +188,7 @@ impl Driver {
         let large = world.is_large();
         let Some(process) = &mut world.hosts[host].process else { return };
         let mut verdict = process.shadow.check(&process.replica, &mut world.ledger);
-        if verdict.is_ok() && (!large || world.tally.events.is_multiple_of(16)) {
+        if verdict.is_ok() && (!large || world.statistics.events.is_multiple_of(16)) {
             verdict = bounds::check(&process.replica, &world.limits);
         }
         verdict = verdict.and_then(|()| self.programs.fences.fenced_writes.check(&process.replica));

@@ -65,8 +65,8 @@ impl World {
                 .and_then(|()| merges::check(name, &process.replica, &process.shadow, &self.ledger, &mut self.probes));
         }
         // Checking all open conflicts is slower than the step itself, so check only now and then.
-        self.tally.conflict_checks += 1;
-        if self.tally.conflict_checks.is_multiple_of(if self.is_large() { 4_096 } else { 32 }) {
+        self.statistics.conflict_checks += 1;
+        if self.statistics.conflict_checks.is_multiple_of(if self.is_large() { 4_096 } else { 32 }) {
             verdict = verdict.and_then(|()| conflicts::check_open(&process.replica));
         }
         self.record_verdict(host, verdict);
@@ -132,7 +132,7 @@ impl Driver {
             Event::Partitioned(members) => probes.reached_if(Probe::Partitioned, !members.is_empty()),
             Event::CaughtUp { complete, .. } => {
                 probes.reached_if(Probe::FullPath, complete);
-                self.world.tally.full_paths += u64::from(complete);
+                self.world.statistics.full_paths += u64::from(complete);
                 self.programs.services.history.caught_up(host, self.world.now_us);
                 let Some(process) = &mut self.world.hosts[host].process else { return };
                 let mut verdict = process.shadow.check(&process.replica, &mut self.world.ledger);

@@ -180,7 +180,7 @@ impl Expectations {
                 world.fail("expectation", None, format!("the expectation `{name}` failed: {cause}"));
             }
             let cause = match expect.oracle {
-                Expectation::NoConflicts if world.tally.writes == 0 => "nobody wrote",
+                Expectation::NoConflicts if world.statistics.writes == 0 => "nobody wrote",
                 Expectation::Decided if self.answers == 0 => "nobody asked the voters",
                 _ => continue,
             };
@@ -203,9 +203,9 @@ impl Expectations {
                 (!raised.contains(kind)).then(|| format!("no node raised the alert `{kind}`. Other alerts: {others}"))
             }
             Expectation::FullReconcile => {
-                (world.tally.full_paths == 0).then(|| "no catch-up covered the whole state".into())
+                (world.statistics.full_paths == 0).then(|| "no catch-up covered the whole state".into())
             }
-            Expectation::Rebuilt => (world.tally.rebuilt == 0).then(|| "no node rebuilt its store".into()),
+            Expectation::Rebuilt => (world.statistics.rebuilt == 0).then(|| "no node rebuilt its store".into()),
             Expectation::Decided => (undecided > 0).then(|| format!("{undecided} requests got no decision")),
             Expectation::Joined => (!not_joined.is_empty()).then(|| {
                 let (nodes, calm) = (list(not_joined.iter().copied().map(node_name)), world.plan.scenario.calm_ms());

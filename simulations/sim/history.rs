@@ -92,7 +92,7 @@ impl World {
         let (past, replica) = (view.at(at), &*process.replica);
         self.probes.reached_if(Probe::HistoryExpired, view.retained_from() > HybridTime(0));
         self.probes.reached_if(Probe::PastIncomplete, !past.is_complete());
-        self.tally.past_answers += u64::from(past.is_complete());
+        self.statistics.past_answers += u64::from(past.is_complete());
         let mut verdict = if past.is_complete() { past::check(&past, at, replica, &self.ledger) } else { Ok(()) };
         // A clock report says nothing about the ops of a restarted member, or of a copy of the member.
         if replica.unheard(at).next().is_none() && self.hosts.iter().all(|host| host.copy_of.is_none()) {

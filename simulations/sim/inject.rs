@@ -58,7 +58,7 @@ impl Faults {
         if self.healed || node >= world.hosts.len() {
             return;
         }
-        world.tally.faults += 1;
+        world.statistics.faults += 1;
         world.happened(node, fault.peer, What::Fault, index as u64, || fault.to_string());
         self.lasting.insert(index);
         use FaultKind::*;

@@ -175,4 +175,4 @@ pub use run::{RunOptions, RunOutcome, run, run_plan, run_with_progress};
 pub use run_metrics::RunMetrics;
 pub use scenario::{Scenario, ScenarioError};
 pub use shrink::{Shrunk, shrink};
-pub use world::{HookChoice, Tally};
+pub use world::{HookChoice, Statistics};

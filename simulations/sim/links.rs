@@ -77,12 +77,12 @@ impl World {
             return;
         }
         let kind = Message::kind(&message);
-        self.tally.messages += 1;
-        self.tally.bytes += message.len() as u64;
+        self.statistics.messages += 1;
+        self.statistics.bytes += message.len() as u64;
         let sent = self.spread.sent.entry(kind).or_default();
         *sent = (sent.0 + 1, sent.1 + message.len() as u64);
         if matches!(kind, "batch" | "sync chunk") {
-            self.tally.payload_bytes += message.len() as u64;
+            self.statistics.payload_bytes += message.len() as u64;
         }
         self.probes.reached_if(Probe::LinkHalfOpen, !open.open[1 - side]);
         // The simulator asks about the past all the time.

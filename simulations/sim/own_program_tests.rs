@@ -50,7 +50,7 @@ fn the_overbooking_is_found_told_and_shrunk() {
 
     let shrunk = shrink(&failed.plan, &failed.finding.unwrap(), RunOptions::default());
     let again = run(&parse(&shrunk.scenario.to_toml()), 1, RunOptions::default());
-    assert_eq!((again.finding.unwrap().oracle, again.tally.writes), ("invariant", shrunk.writes));
+    assert_eq!((again.finding.unwrap().oracle, again.statistics.writes), ("invariant", shrunk.writes));
     assert!((3..=4).contains(&shrunk.writes), "{}", shrunk.writes);
 }
 
@@ -59,7 +59,7 @@ fn a_reservation_fixes_the_overbooking_and_a_seed_repeats() {
     let outcomes = [1, 1, 2, 3].map(|seed| run(&parse(FIXED), seed, RunOptions::default()));
     for outcome in &outcomes {
         assert_passes(outcome);
-        assert_eq!(outcome.tally.writes, 2, "two jobs fit");
+        assert_eq!(outcome.statistics.writes, 2, "two jobs fit");
     }
     assert!(outcomes[0].hash == outcomes[1].hash && outcomes[0].hash != outcomes[2].hash);
 }
@@ -69,7 +69,7 @@ fn released_capacity_is_used_again() {
     let finisher = "[[actor]]\nname = 'finisher'\nif = 'size(jobs) > 0'\ndocument = 'jobs/{jobs[0].id}'\n";
     let outcome = run(&parse(&format!("{FIXED}{finisher}delete = true\nrelease = 'ash'")), 1, RunOptions::default());
     assert_passes(&outcome);
-    assert!(outcome.tally.writes > 8, "{}", outcome.tally.writes);
+    assert!(outcome.statistics.writes > 8, "{}", outcome.statistics.writes);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn closures_act_check_and_shrink() {
     scenario.invariants.push(Invariant::new("four", &["jobs"], |jobs| jobs.len() <= 4));
     let failed = run(&scenario, 1, RunOptions::default());
     assert_eq!(failed.story.unwrap().documents.len(), 5);
-    assert!(shrink(&failed.plan, &failed.finding.unwrap(), RunOptions::default()).writes < failed.tally.writes);
+    assert!(shrink(&failed.plan, &failed.finding.unwrap(), RunOptions::default()).writes < failed.statistics.writes);
 }
 
 #[test]

@@ -92,7 +92,7 @@ impl World {
         self.record_verdict(host, durability::check_loaded(&self.hosts[host].disk, &loaded));
         let mut loaded = loaded.unwrap_or_default();
         self.hosts[host].was_rebuilt = true;
-        self.tally.rebuilt += 1;
+        self.statistics.rebuilt += 1;
         self.probes.reached(Probe::Rebuilt);
         self.probes.reached_if(Probe::Salvaged, !loaded.salvaged.is_empty());
         // The founder may have lost the id of its cluster. It must not create a second cluster.
@@ -115,20 +115,20 @@ impl World {
     /// Adds the counts of a process to the probes. Call this before the process ends, because its counts are lost then.
     pub(super) fn collect_probes(&mut self, host: usize) {
         let Some(process) = &self.hosts[host].process else { return };
-        let tally = process.replica.tally();
+        let statistics = process.replica.statistics();
         for (probe, count) in [
-            (Probe::SessionBroke, tally.pulls_broken),
-            (Probe::CellsReused, tally.bytes_reused),
-            (Probe::BatchParked, tally.batches_parked),
-            (Probe::BatchDropped, tally.batches_dropped),
-            (Probe::KeptAside, tally.batches_quarantined),
-            (Probe::BatchDuplicate, tally.batches_duplicate),
-            (Probe::WindowClosed, tally.windows_closed),
-            (Probe::Relayed, tally.batches_relayed),
-            (Probe::Compared, tally.compared),
-            (Probe::Checked, tally.checks),
-            (Probe::FloorRaised, tally.floors_raised),
-            (Probe::FloorForced, tally.floors_forced),
+            (Probe::SessionBroke, statistics.pulls_broken),
+            (Probe::CellsReused, statistics.bytes_reused),
+            (Probe::BatchParked, statistics.batches_parked),
+            (Probe::BatchDropped, statistics.batches_dropped),
+            (Probe::KeptAside, statistics.batches_quarantined),
+            (Probe::BatchDuplicate, statistics.batches_duplicate),
+            (Probe::WindowClosed, statistics.windows_closed),
+            (Probe::Relayed, statistics.batches_relayed),
+            (Probe::Compared, statistics.compared),
+            (Probe::Checked, statistics.checks),
+            (Probe::FloorRaised, statistics.floors_raised),
+            (Probe::FloorForced, statistics.floors_forced),
         ] {
             self.probes.reached_if(probe, count > 0);
         }
@@ -164,7 +164,7 @@ impl Driver {
             return;
         }
         world.hosts[host].generation += 1;
-        world.tally.starts += 1;
+        world.statistics.starts += 1;
         world.started_on.insert(node, host);
         world.note_id(host);
         let now = world.now(host);
@@ -241,8 +241,8 @@ impl Driver {
         self.programs.vms.host_stops(host);
         let how = if power { "power cut" } else { "killed" };
         world.happened(host, None, What::Stop, u64::from(power), || how.to_owned());
-        world.tally.power_cuts += u64::from(power);
-        world.tally.kills += u64::from(!power);
+        world.statistics.power_cuts += u64::from(power);
+        world.statistics.kills += u64::from(!power);
         for (ticket, write) in world.hosts[host].disk.in_flight.clone() {
             world.probes.reached_if(Probe::CrashInFlush, power && matches!(write, DiskWrite::Flush(_)));
             world.probes.reached_if(Probe::CrashInFlight, power);

@@ -23,7 +23,7 @@ use super::simulation::Simulation;
 use super::story::Story;
 use super::trace::{Entry, Trace};
 use super::workload::COUNTER;
-use super::world::{HookChoice, Tally, World};
+use super::world::{HookChoice, Statistics, World};
 
 /// After the nodes agree, they must know the state of all members within this time.
 const MEMBERS_KNOWN_WITHIN_MS: u64 = 8_000;
@@ -53,7 +53,7 @@ pub struct RunOutcome {
     /// The time that the nodes needed to agree after all faults and writes had ended.
     pub converged_us: Option<u64>,
     /// Counts of writes, messages and faults.
-    pub tally: Tally,
+    pub statistics: Statistics,
     /// The rare situations that the run reached.
     pub probes: Probes,
     /// The measured delays and traffic.
@@ -142,7 +142,7 @@ impl World {
             story,
             took_us: self.now_us,
             converged_us,
-            tally: self.tally,
+            statistics: self.statistics,
             probes: self.probes,
             metrics,
             plan: self.plan,

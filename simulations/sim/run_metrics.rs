@@ -56,9 +56,9 @@ impl Spread {
 impl World {
     /// Batches applied and received since the start, over all nodes.
     fn batches(&self) -> (u64, u64) {
-        let tallies = self.hosts.iter().filter_map(|host| host.replica()).map(|replica| replica.tally());
-        tallies.fold((0, 0), |(applied, received), tally| {
-            (applied + tally.batches_applied, received + tally.batches_applied + tally.batches_duplicate)
+        let all = self.hosts.iter().filter_map(|host| host.replica()).map(|replica| replica.statistics());
+        all.fold((0, 0), |(applied, received), statistics| {
+            (applied + statistics.batches_applied, received + statistics.batches_applied + statistics.batches_duplicate)
         })
     }
 

@@ -46,7 +46,7 @@ pub fn shrink(plan: &Plan, finding: &Finding, options: RunOptions) -> Shrunk {
             break;
         }
     }
-    let writes = run_plan(shrinker.best.clone(), shrinker.options).tally.writes;
+    let writes = run_plan(shrinker.best.clone(), shrinker.options).statistics.writes;
     let mut scenario = shrinker.best.scenario;
     scenario.seeds = format!("{0}..{0}", plan.seed);
     Shrunk { scenario, runs: shrinker.runs, writes }

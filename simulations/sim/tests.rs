@@ -277,7 +277,7 @@ fn the_fleet_at_work_gives_the_same_result_for_the_same_seed() {
     let result = |seed| {
         let outcome = run(&scenario, seed, RunOptions::default());
         assert_eq!(outcome.finding, None, "seed {seed}");
-        (outcome.hash, outcome.tally, outcome.probes)
+        (outcome.hash, outcome.statistics, outcome.probes)
     };
     let (first, other) = (result(1), result(2));
     assert_eq!(first, result(1));
@@ -388,7 +388,7 @@ fn eviction_needs_a_quorum_and_the_member_returns_below_the_collection_floor() {
         assert_eq!(outcome.finding, None, "seed {seed}");
         assert!(outcome.probes.count(Probe::Evicted) > 0, "seed {seed}");
         refused += outcome.probes.count(Probe::EvictionRefused);
-        below += u64::from(outcome.tally.full_paths > 0);
+        below += u64::from(outcome.statistics.full_paths > 0);
     }
     assert!(refused > 0 && below >= 6, "{refused} refused, {below} of 8 below the floor");
     check_found("evicted-returns", Mutant::EvictedAlone, "evictions");
@@ -414,7 +414,7 @@ fn a_recording_is_replayed_in_order_from_a_step_that_the_seed_draws() {
     assert_ne!(first, written(2));
     let outcome = run(&scenario, 1, RunOptions::default());
     assert_eq!(outcome.finding, None);
-    assert!(outcome.tally.writes > 50, "{:?}", outcome.tally);
+    assert!(outcome.statistics.writes > 50, "{:?}", outcome.statistics);
     assert_eq!(outcome.hash, run(&scenario, 1, RunOptions::default()).hash);
 }
 

@@ -110,7 +110,7 @@ pub struct World {
     pub(super) rng: Rng,
     pub(super) trace: Trace,
     pub(super) probes: Probes,
-    pub(super) tally: Tally,
+    pub(super) statistics: Statistics,
     pub(super) spread: Spread,
     pub(super) incidents: Vec<(usize, Incident)>,
     pub(super) flows: Flows,
@@ -135,7 +135,7 @@ pub struct HookChoice {
 
 /// The statistics of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Tally {
+pub struct Statistics {
     /// The number of steps that the simulator processed.
     pub events: u64,
     /// The number of messages between nodes.
@@ -180,7 +180,7 @@ impl World {
     pub(super) fn next_event(&mut self, until_us: u64) -> Option<Next> {
         let ((at_us, _), next) = self.queue.first_entry().filter(|first| first.key().0 <= until_us)?.remove_entry();
         self.now_us = at_us;
-        self.tally.events += 1;
+        self.statistics.events += 1;
         Some(next)
     }
 

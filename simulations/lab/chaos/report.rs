@@ -14,7 +14,7 @@ use crate::chaos::clients::History;
 use crate::chaos::contest_record::ContestMetrics;
 use crate::chaos::timeline::{Timeline, entry};
 use crate::chaos::verdict::Verdict;
-use crate::driver::switch::Tally;
+use crate::driver::switch::Statistics;
 use crate::percentile_ms;
 use crate::sim::page;
 
@@ -42,7 +42,7 @@ pub struct Report {
     pub equal_after_ms: Option<u64>,
     pub memory_mib_max: u64,
     /// The packets between nodes. Packets of clients are not counted. `None` on loopback.
-    pub packets: Option<Tally>,
+    pub packets: Option<Statistics>,
     pub verdicts: Vec<Verdict>,
     /// Explains one failure. `None` if all checks passed.
     pub story: Option<Story>,
@@ -176,7 +176,7 @@ impl Report {
                 "the nodes list {conflicts}. To forbid conflicts, add [[expect]] oracle = \"no-conflicts\""
             ));
         }
-        lines.extend(self.packets.iter().map(|Tally { passed, cut, lost, overflowed, .. }| {
+        lines.extend(self.packets.iter().map(|Statistics { passed, cut, lost, overflowed, .. }| {
             format!("packets between nodes: {passed} passed, {cut} cut off, {lost} lost, {overflowed} dropped by a full link")
         }));
         lines.extend(self.contest.iter().map(ContestMetrics::text));

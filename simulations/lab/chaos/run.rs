@@ -398,7 +398,7 @@ impl<'a> Director<'a> {
         let seen = std::mem::take(&mut *run.observer.seen.lock());
         report.entries.extend(seen.entries.into_iter().chain(program.entries()));
         report.memory_mib_max = seen.memory_kib_max / 1024;
-        report.packets = run.stage.hosts.as_ref().map(|hosts| hosts.switch().tally.clone());
+        report.packets = run.stage.hosts.as_ref().map(|hosts| hosts.switch().statistics.clone());
         report.close(verdicts, run.now_us());
         Ok(report)
     }

@@ -212,8 +212,8 @@ mod tests {
         hosts.switch().network.faults.heal(1, 0);
         assert!(!round_trips(&hosts, 0, 1).is_empty());
         let (space, outside) = (hosts.spaces.name(0), format!("{PREFIX}o{}", hosts.spaces.run));
-        let tally = hosts.switch().tally.clone();
-        assert!(tally.cut >= 8 && tally.passed > 30, "{tally:?}");
+        let statistics = hosts.switch().statistics.clone();
+        assert!(statistics.cut >= 8 && statistics.passed > 30, "{statistics:?}");
         drop(hosts);
         assert!(ip(&format!("link show {outside}")).is_err(), "the devices are gone");
         assert!(!ip("netns list").unwrap().contains(&space), "the namespaces are gone");

@@ -28,7 +28,7 @@ const HEADER_BYTES: usize = 14;
 
 /// Counts the frames between hosts.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize)]
-pub struct Tally {
+pub struct Statistics {
     pub passed: u64,
     /// The frames that a cut or a NAT dropped, including frames that were already in flight.
     pub cut: u64,
@@ -66,7 +66,7 @@ pub struct Switch {
     /// The frames in flight, sorted by due time and then by arrival.
     waiting: BTreeMap<(u64, u64), Frame>,
     number: u64,
-    pub tally: Tally,
+    pub statistics: Statistics,
 }
 
 impl Switch {
@@ -79,7 +79,7 @@ impl Switch {
             lanes: BTreeMap::new(),
             waiting: BTreeMap::new(),
             number: 0,
-            tally: Tally::default(),
+            statistics: Statistics::default(),
         }
     }
 
@@ -111,17 +111,17 @@ impl Switch {
         }
         let Network { settings, faults, .. } = &self.network;
         if faults.is_cut(from, to) || self.network.is_behind_nat(to) && opens_connection(bytes) {
-            self.tally.cut += 1;
+            self.statistics.cut += 1;
             return;
         }
         if self.rng.happens(settings.loss.max(faults.loss)) {
-            self.tally.lost += 1;
+            self.statistics.lost += 1;
             return;
         }
         let lane = self.lanes.entry((from, to)).or_default();
         let turn_us = lane.busy_until_us.max(now_us);
         if lane.bytes + bytes.len() > LANE_BYTES_MAX || turn_us - now_us > TURN_US_MAX {
-            self.tally.overflowed += 1;
+            self.statistics.overflowed += 1;
             return;
         }
         // 1 kB/s is 1 byte per millisecond.
@@ -131,8 +131,8 @@ impl Switch {
         let late_us = due_us + self.rng.between(LATE_US.0, LATE_US.1);
         let overtaken = self.rng.happens(settings.reorder);
         let doubled = !overtaken && self.rng.happens(settings.duplicate);
-        self.tally.overtaken += u64::from(overtaken);
-        self.tally.doubled += u64::from(doubled);
+        self.statistics.overtaken += u64::from(overtaken);
+        self.statistics.doubled += u64::from(doubled);
         if !overtaken {
             lane.last_us = due_us;
             self.queue(from, to, bytes, due_us);
@@ -161,11 +161,11 @@ impl Switch {
             }
             // A cut also drops the frames that are on their way.
             if self.network.faults.is_cut(from, to) {
-                self.tally.cut += 1;
+                self.statistics.cut += 1;
                 continue;
             }
             if from != self.hosts && to != self.hosts {
-                self.tally.passed += 1;
+                self.statistics.passed += 1;
             }
             return Some((to, bytes));
         }
@@ -278,7 +278,7 @@ mod tests {
         switch.network.faults.heal(0, 1);
         send(&mut switch, 30_000, &[(0, 1, 5)]);
         assert_eq!(drain(&mut switch, u64::MAX), [(50_000, 1, 5)]);
-        assert_eq!((switch.tally.cut, switch.tally.passed), (2, 3));
+        assert_eq!((switch.statistics.cut, switch.statistics.passed), (2, 3));
     }
 
     #[test]
@@ -287,7 +287,7 @@ mod tests {
         switch.network.faults.loss = 1.0;
         send(&mut switch, 0, &[(OUTSIDE, 1, 1), (1, OUTSIDE, 2), (1, 2, 3)]);
         assert_eq!(drain(&mut switch, u64::MAX), [(0, 1, 1), (0, OUTSIDE, 2)]);
-        assert_eq!(switch.tally, Tally { lost: 1, ..Tally::default() });
+        assert_eq!(switch.statistics, Statistics { lost: 1, ..Statistics::default() });
     }
 
     #[test]
@@ -310,7 +310,7 @@ mod tests {
         (0..5).for_each(|_| switch.handle_frame(0, &large, 0));
         send(&mut switch, 0, &[(0, 2, 2)]);
         assert_eq!(drain(&mut switch, u64::MAX).len(), 5);
-        assert_eq!(switch.tally.overflowed, 1);
+        assert_eq!(switch.statistics.overflowed, 1);
         switch.handle_frame(0, &large, 0);
         assert_eq!(drain(&mut switch, u64::MAX).len(), 1, "there is room again");
     }
@@ -323,7 +323,7 @@ mod tests {
         (0..100).for_each(|_| switch.handle_frame(0, &of_1000, 0));
         let out: Vec<u64> = drain(&mut switch, u64::MAX).into_iter().map(|(at_us, _, _)| at_us).collect();
         assert_eq!(out[..3], [11_000, 21_000, 31_000]);
-        assert_eq!((out.len() as u64, switch.tally.overflowed), (TURN_US_MAX / 10_000 + 1, 49));
+        assert_eq!((out.len() as u64, switch.statistics.overflowed), (TURN_US_MAX / 10_000 + 1, 49));
         switch.network.faults.factor = 10.0;
         switch.handle_frame(0, &of_1000, 10_000_000);
         assert_eq!(drain(&mut switch, u64::MAX), [(10_020_000, 1, 1)]);

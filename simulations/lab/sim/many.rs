@@ -103,13 +103,13 @@ impl Sum {
     fn add(&mut self, outcome: &RunOutcome) {
         self.seeds += 1;
         self.failed += u64::from(outcome.finding.is_some());
-        self.events += outcome.tally.events;
-        self.faults += outcome.tally.faults;
-        self.writes += outcome.tally.writes;
-        self.power_cuts += outcome.tally.power_cuts;
-        self.kills += outcome.tally.kills;
-        self.past_answers += outcome.tally.past_answers;
-        self.messages += outcome.tally.messages;
+        self.events += outcome.statistics.events;
+        self.faults += outcome.statistics.faults;
+        self.writes += outcome.statistics.writes;
+        self.power_cuts += outcome.statistics.power_cuts;
+        self.kills += outcome.statistics.kills;
+        self.past_answers += outcome.statistics.past_answers;
+        self.messages += outcome.statistics.messages;
         self.virtual_s += outcome.took_us as f64 / 1e6;
         self.slowest_convergence_ms = self.slowest_convergence_ms.max(outcome.converged_us.unwrap_or(0) / 1_000);
         self.probes.add(&outcome.probes);

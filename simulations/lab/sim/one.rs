@@ -68,7 +68,7 @@ pub fn replay(run: &OneRun, output: Output) -> Result<(), Error> {
     if outcome.dropped > 0 {
         output.say(format!("{} further steps are left out", outcome.dropped));
     }
-    output.say(format!("trace {:016x}, {} events", outcome.hash, outcome.tally.events));
+    output.say(format!("trace {:016x}, {} events", outcome.hash, outcome.statistics.events));
     end(&outcome, output)
 }
 
@@ -91,7 +91,7 @@ pub fn shrink(args: &ShrinkArgs, output: Output) -> Result<(), Error> {
         shrunk.scenario.faults.len(),
         outcome.plan.scenario.faults.len(),
         shrunk.writes,
-        outcome.tally.writes,
+        outcome.statistics.writes,
         args.run.planted.replay(&path, args.run.seed, &args.run.recorded),
     )));
     Ok(())

@@ -67,7 +67,7 @@ impl Stability {
         let routes =
             up().flat_map(|a| (0..world.hosts.len()).map(move |b| (a, b))).map(|(a, b)| world.network.has_route(a, b));
         let topology =
-            (world.tally.faults, processes, world.network.between.values().copied().collect(), routes.collect());
+            (world.statistics.faults, processes, world.network.between.values().copied().collect(), routes.collect());
         let is_pulling =
             up().filter_map(|host| world.hosts[host].replica()).any(|it| it.sync().puller().current().is_some());
         if is_pulling || self.topology != topology {

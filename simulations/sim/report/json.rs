@@ -17,7 +17,7 @@ pub fn json(outcome: &RunOutcome) -> Json {
         "story": outcome.story,
         "took_us": outcome.took_us,
         "converged_us": outcome.converged_us,
-        "tally": outcome.tally,
+        "tally": outcome.statistics,
         "probes": Map::from_iter(reached),
         "drawn": outcome.plan.drawn,
         "plan": outcome.plan.scenario,

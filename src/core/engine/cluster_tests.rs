@@ -267,13 +267,13 @@ fn nodes_with_equal_states_send_only_heartbeats() {
         world.put(0, &format!("vms/{n}"), json!({"a": n}));
     }
     world.settle();
-    let pulls = world.replica(0).tally().pulls + world.replica(1).tally().pulls;
+    let pulls = world.replica(0).statistics().pulls + world.replica(1).statistics().pulls;
     world.partition(&[0], &[1]);
     world.settle();
     let before = world.sent_bytes;
     world.heal();
     world.settle();
-    assert_eq!(world.replica(0).tally().pulls + world.replica(1).tally().pulls, pulls, "nothing differs");
+    assert_eq!(world.replica(0).statistics().pulls + world.replica(1).statistics().pulls, pulls, "nothing differs");
     // Each node sends one hello message. The message includes the id of the acceptor's store and the other node's last
     // report. These two fields take 57 bytes together.
     // A heartbeat has two timestamps of 3 bytes each, and a byte for the standing. The empty base takes 21 bytes.

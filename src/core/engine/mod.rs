@@ -87,7 +87,7 @@ pub use hooks::Mutant;
 pub use incident::Incident;
 pub use io::{Event, Input, LinkId, Liveness, Now, Output, Ticket};
 pub use limits::Limits;
-pub use outbox::Tally;
+pub use outbox::Statistics;
 pub use replica::restore::{Contents, Restoring};
 pub use replica::{Replica, own};
 pub use sync::iblt;

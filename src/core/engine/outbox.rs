@@ -10,7 +10,7 @@ use super::{Event, Incident, Limits, Now, Output};
 /// Counts since the start, for metrics.
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(missing_docs, reason = "only our own crates use it")]
-pub struct Tally {
+pub struct Statistics {
     pub ops_written: u64,
     pub ops_applied: u64,
     pub batches_sent: u64,
@@ -52,7 +52,7 @@ pub struct Tally {
 
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    pub tally: Tally,
+    pub statistics: Statistics,
     pub commit: CommitTimer,
     outputs: VecDeque<Output>,
     /// Oldest first, each with the wall-clock time in ms at which it last occurred.

@@ -117,7 +117,7 @@ impl Group {
         self.sealed = Some(Sealed { first, count, ops, head, prompt: group.prompt });
         self.sent_us = now.mono_us;
         out.commit.touch();
-        out.tally.batches_sent += 1;
+        out.statistics.batches_sent += 1;
     }
 
     /// Signs and sends the sealed batch. A signature takes about 40 µs, so the commit starts before this call.
@@ -162,7 +162,7 @@ pub(super) fn send_live(
             if prompt {
                 link.probing.expect_answer();
             }
-            out.tally.windows_closed += u64::from(link.lagging);
+            out.statistics.windows_closed += u64::from(link.lagging);
             link.wire.send_bytes((*peer, link.id), &named, message.clone(), state.replica_table(), out);
             sent += 1;
         }

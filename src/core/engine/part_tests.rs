@@ -101,7 +101,7 @@ fn a_fence_quarantines_later_batches_until_it_is_released() {
     let fence = Fence { replica, version: 1, seq: 0, state: FenceState::Fenced, by, reason, at_ms: 0 };
     parked.on_fence(a.own.id, fence.clone(), &mut lend!(data, b, b.now));
     gossip(&mut b, &mut parked, &batch(&mut a, "c/1", json!({ "n": 1 })));
-    assert_eq!((b.get("c/1"), b.out.tally.batches_quarantined), (json!(null), 1));
+    assert_eq!((b.get("c/1"), b.out.statistics.batches_quarantined), (json!(null), 1));
 
     Parked::default().on_fence(a.own.id, fence.clone(), &mut lend!(data, a, a.now));
     assert!(matches!(check_fences(1, &a.fences, &a.state), Err(WriteError::Fenced { seq: 0, .. })));

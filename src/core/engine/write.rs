@@ -405,7 +405,7 @@ impl LocalWrites {
         }
         cx.state.advance_clock(cx.own.slot, seq);
         cx.arrivals.note(cx.own.slot, seq, true, cx.now);
-        cx.out.tally.ops_written += planned.len() as u64;
+        cx.out.statistics.ops_written += planned.len() as u64;
         seq
     }
 }

@@ -140,8 +140,8 @@ fn engine_metrics(monitor: &Monitor) -> Vec<Metric> {
             "Size of the history",
             monitor.node.inner.effects.history.bytes.load(Ordering::Relaxed) as f64,
         ),
-        counter("folkmoot_commits", "Commits; each one syncs a group of writes", replica.tally().commits),
-        counter("folkmoot_flushes", "Flushes of committed writes to the store", replica.tally().flushes),
+        counter("folkmoot_commits", "Commits; each one syncs a group of writes", replica.statistics().commits),
+        counter("folkmoot_flushes", "Flushes of committed writes to the store", replica.statistics().flushes),
         flag("folkmoot_storage_failed", "1 if the store refuses writes", storage_failed),
     ]
     .into_iter()
@@ -154,41 +154,45 @@ fn engine_metrics(monitor: &Monitor) -> Vec<Metric> {
 
 /// The counters for writes, gossip and catch-up since the node started.
 fn traffic_metrics(replica: &Replica) -> Vec<Metric> {
-    let tally = replica.tally();
+    let statistics = replica.statistics();
     vec![
-        counter("folkmoot_ops_written", "Ops that this node wrote", tally.ops_written),
+        counter("folkmoot_ops_written", "Ops that this node wrote", statistics.ops_written),
         counter(
             "folkmoot_shares_inherited",
             "Counter shares of earlier starts that were merged",
-            tally.shares_inherited,
+            statistics.shares_inherited,
         ),
-        counter("folkmoot_ops_applied", "Ops of other nodes that were applied as they arrived", tally.ops_applied),
-        counter("folkmoot_batches_sent", "Batches that this node signed and sent", tally.batches_sent),
+        counter("folkmoot_ops_applied", "Ops of other nodes that were applied as they arrived", statistics.ops_applied),
+        counter("folkmoot_batches_sent", "Batches that this node signed and sent", statistics.batches_sent),
         counter(
             "folkmoot_batches_applied",
             "Batches of other nodes that were applied as they arrived",
-            tally.batches_applied,
+            statistics.batches_applied,
         ),
-        counter("folkmoot_batches_duplicate", "Batches that were known already", tally.batches_duplicate),
-        counter("folkmoot_batches_parked", "Batches that arrived before the ones they depend on", tally.batches_parked),
+        counter("folkmoot_batches_duplicate", "Batches that were known already", statistics.batches_duplicate),
+        counter(
+            "folkmoot_batches_parked",
+            "Batches that arrived before the ones they depend on",
+            statistics.batches_parked,
+        ),
         counter(
             "folkmoot_batches_dropped",
             "Batches that were dropped for lack of room; catch-up delivers them later",
-            tally.batches_dropped,
+            statistics.batches_dropped,
         ),
         counter(
             "folkmoot_messages_malformed",
             "Messages that could not be decoded; each one closed its link",
-            tally.malformed,
+            statistics.malformed,
         ),
-        counter("folkmoot_messages_refused", "Messages from peers that this node ignored", tally.refused),
-        counter("folkmoot_pulls", "Catch-up sessions that this node requested", tally.pulls),
-        counter("folkmoot_pulls_complete", "Catch-up sessions that compared everything", tally.pulls_full),
-        counter("folkmoot_pulls_broken", "Catch-up sessions that ended early", tally.pulls_broken),
-        counter("folkmoot_cells_pulled", "Cells received by catch-up", tally.cells_pulled),
-        counter("folkmoot_reused_bytes", "Bytes of cells kept from interrupted catch-ups", tally.bytes_reused),
-        counter("folkmoot_pulled_bytes", "Bytes of cells received by catch-up", tally.bytes_pulled),
-        counter("folkmoot_serves", "Catch-up sessions that this node served", tally.serves),
+        counter("folkmoot_messages_refused", "Messages from peers that this node ignored", statistics.refused),
+        counter("folkmoot_pulls", "Catch-up sessions that this node requested", statistics.pulls),
+        counter("folkmoot_pulls_complete", "Catch-up sessions that compared everything", statistics.pulls_full),
+        counter("folkmoot_pulls_broken", "Catch-up sessions that ended early", statistics.pulls_broken),
+        counter("folkmoot_cells_pulled", "Cells received by catch-up", statistics.cells_pulled),
+        counter("folkmoot_reused_bytes", "Bytes of cells kept from interrupted catch-ups", statistics.bytes_reused),
+        counter("folkmoot_pulled_bytes", "Bytes of cells received by catch-up", statistics.bytes_pulled),
+        counter("folkmoot_serves", "Catch-up sessions that this node served", statistics.serves),
     ]
 }
 
@@ -244,7 +248,7 @@ fn conflict_metrics(replica: &Replica) -> Vec<Metric> {
 
 /// Counts the quorum requests that this node has made since it started.
 fn ballot_metrics(replica: &Replica) -> Vec<Metric> {
-    let (consensus, tally) = (replica.ballots(), replica.ballots().tally());
+    let (consensus, statistics) = (replica.ballots(), replica.ballots().statistics());
     let outcome = |outcome: &str, count: u64| {
         let help = "Ballots that this node started, by result";
         labelled(counter("folkmoot_ballots_total", help, count), [("outcome", outcome)])
@@ -255,14 +259,14 @@ fn ballot_metrics(replica: &Replica) -> Vec<Metric> {
     vec![
         gauge("folkmoot_voters", "Voters, as this node knows them", voters as f64),
         flag("folkmoot_quorum", "1 if this node reaches a majority of the voters", replica.membership().has_quorum()),
-        outcome("decided", tally.decided),
-        outcome("no_quorum", tally.no_quorum),
-        outcome("undecided", tally.unknown),
-        outcome("refused", tally.refused),
+        outcome("decided", statistics.decided),
+        outcome("no_quorum", statistics.no_quorum),
+        outcome("undecided", statistics.unknown),
+        outcome("refused", statistics.refused),
         counter(
             "folkmoot_ballots_overtaken_total",
             "Ballots that lost to another node's ballot and were tried again",
-            tally.lost,
+            statistics.lost,
         ),
         timing("folkmoot_ballot_seconds", "Time from a request to its decision", consensus.took()),
         gauge("folkmoot_locks_held", held, consensus.locks_held().len() as f64),

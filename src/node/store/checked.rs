@@ -1,7 +1,7 @@
 //! The store: the part that all backends share.
 //!
-//! A backend is one flat ordered map. [`Store`] keeps all trees in this map. It adds a checksum to each record. For
-//! each tree it keeps a tally: the number of records and the sum of their checksums. It turns a panic inside the
+//! A backend is one flat ordered map. [`Store`] keeps all trees in this map. It adds a checksum to each record. It also
+//! keeps a checksum of each tree: the number of records and the sum of their checksums. It turns a panic inside the
 //! backend into `Damaged`. It keeps a reserve of free space. It reopens the backend after a write has failed, for
 //! example on a full disk.
 
@@ -21,8 +21,8 @@ use folkmoot_core::engine::rows::persist::{RowRef, StoreWrite, Tree, WriteBatch}
 use super::contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
 use super::durable::{self, OpenPath};
 use super::encryption::{Cipher, rows};
-use super::record::{NUMBER_KEY, checksum_of, end_of, flat_key, seal, tally_key, tree_of, unseal};
-use super::tally::Tally;
+use super::record::{NUMBER_KEY, checksum_of, end_of, flat_key, seal, tree_checksum_key, tree_of, unseal};
+use super::tree_checksum::TreeChecksum;
 use super::watermark::Watermark;
 
 /// A flat ordered map on a disk. Its methods may panic. The caller catches these panics.
@@ -79,8 +79,8 @@ pub struct Store {
     cipher: Option<Cipher>,
     /// The store checks the free space in this directory. It is `None` in some tests.
     dir: Option<PathBuf>,
-    /// The tally of each tree; `None` if the tally is damaged.
-    tallies: Tallies,
+    /// The checksum of each tree; `None` if it is damaged.
+    tree_checksums: TreeChecksums,
     /// The number of the last batch.
     number: u64,
     watermark: Option<Watermark>,
@@ -91,7 +91,7 @@ pub struct Store {
     /// The path of that file, while a new one may take its place.
     replaced_file: Option<PathBuf>,
     /// True if a write failed inside the backend. The backend must be reopened before the next write. Until it is
-    /// reopened, the tallies may lack the last batch.
+    /// reopened, the tree checksums may lack the last batch.
     stopped: bool,
     /// The first damage that was found, for example a panic. After that, the backend is not used any more, because its
     /// answers could be wrong.
@@ -104,14 +104,14 @@ impl fmt::Debug for Store {
     }
 }
 
-type Tallies = BTreeMap<Tree, Option<Tally>>;
+type TreeChecksums = BTreeMap<Tree, Option<TreeChecksum>>;
 
 impl Store {
     pub(super) fn open(opener: Opener, dir: Option<PathBuf>, cipher: Option<&Cipher>) -> Result<Self, StoreError> {
         if let Some(dir) = &dir {
             check_free(dir, RESERVE_BYTES)?;
         }
-        let (backend, tallies, number) = open_backend(&opener)?;
+        let (backend, tree_checksums, number) = open_backend(&opener)?;
         let backend = Some(backend);
         let (damaged, cipher) = (OnceLock::new(), cipher.cloned());
         let (watermark, records_file) = (None, None);
@@ -120,7 +120,7 @@ impl Store {
             opener,
             cipher,
             dir,
-            tallies,
+            tree_checksums,
             number,
             watermark,
             redo_end: None,
@@ -217,9 +217,9 @@ impl Store {
 
     fn write(&mut self, mut writes: FlatWrites, durability: Durability) -> Result<(), StoreError> {
         self.prepare(writes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum())?;
-        let tallies = self.tally(&writes)?;
-        for (tree, tally) in &tallies {
-            writes.insert(tally_key(*tree), tally.map(|tally| tally.to_bytes(*tree)));
+        let tree_checksums = self.tree_checksums_after(&writes)?;
+        for (tree, tree_checksum) in &tree_checksums {
+            writes.insert(tree_checksum_key(*tree), tree_checksum.map(|tree_checksum| tree_checksum.to_bytes(*tree)));
         }
         let number = self.number + 1;
         writes.insert(NUMBER_KEY.to_vec(), Some(number.to_le_bytes().to_vec()));
@@ -227,7 +227,7 @@ impl Store {
         let result = catch(|| backend.write(&writes, durability)).map_err(|error| self.remember(error));
         self.stopped = result.is_err();
         result?;
-        self.tallies.extend(tallies);
+        self.tree_checksums.extend(tree_checksums);
         self.number = number;
         if let (Durability::Durable, Some(watermark)) = (durability, &self.watermark) {
             watermark
@@ -276,7 +276,7 @@ impl Store {
 
     /// Like [`Store::scan`], but does not decrypt the records.
     fn scan_stored(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
-        let (mut bad, mut seen, mut to_the_end) = (None, Tally::default(), true);
+        let (mut bad, mut seen, mut to_the_end) = (None, TreeChecksum::default(), true);
         self.scan_sealed(tree, Order::Up, &mut |key, sealed| {
             let Some(value) = unseal(tree, key, sealed) else {
                 bad = Some(wrong_checksum(tree, key));
@@ -349,25 +349,25 @@ impl Store {
         StoreError::Damaged { what }
     }
 
-    /// The new tallies of the trees that these writes change.
-    fn tally(&self, writes: &FlatWrites) -> Result<Tallies, StoreError> {
-        let mut tallies = Tallies::new();
+    /// The new checksums of the trees that these writes change.
+    fn tree_checksums_after(&self, writes: &FlatWrites) -> Result<TreeChecksums, StoreError> {
+        let mut tree_checksums = TreeChecksums::new();
         let old = self.guard(|backend| backend.checksums(&mut writes.keys()))?;
         for ((key, value), old) in writes.iter().zip(old) {
             let Some(tree) = tree_of(key) else { continue };
-            let tally = match tallies.entry(tree) {
+            let tree_checksum = match tree_checksums.entry(tree) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => new.insert(Some(self.trusted_tally(tree)?)),
+                Entry::Vacant(new) => new.insert(Some(self.trusted_checksum(tree)?)),
             };
-            let Some(tally) = tally else { continue };
-            old.into_iter().for_each(|old| tally.take(old));
-            value.as_deref().and_then(checksum_of).into_iter().for_each(|new| tally.add(new));
+            let Some(tree_checksum) = tree_checksum else { continue };
+            old.into_iter().for_each(|old| tree_checksum.take(old));
+            value.as_deref().and_then(checksum_of).into_iter().for_each(|new| tree_checksum.add(new));
         }
-        Ok(tallies)
+        Ok(tree_checksums)
     }
 
-    fn compare(&self, tree: Tree, seen: Tally) -> Result<(), StoreError> {
-        let expected = self.trusted_tally(tree)?;
+    fn compare(&self, tree: Tree, seen: TreeChecksum) -> Result<(), StoreError> {
+        let expected = self.trusted_checksum(tree)?;
         if seen == expected {
             return Ok(());
         }
@@ -375,9 +375,9 @@ impl Store {
         Err(self.condemn(format!("{name} has {seen} records, but not the {expected} that were written")))
     }
 
-    fn trusted_tally(&self, tree: Tree) -> Result<Tally, StoreError> {
-        let damaged = || self.condemn(format!("the tally of {} has a wrong checksum", tree.name()));
-        self.tallies.get(&tree).copied().unwrap_or(Some(Tally::default())).ok_or_else(damaged)
+    fn trusted_checksum(&self, tree: Tree) -> Result<TreeChecksum, StoreError> {
+        let damaged = || self.condemn(format!("the checksum of the tree {} is damaged", tree.name()));
+        self.tree_checksums.get(&tree).copied().unwrap_or(Some(TreeChecksum::default())).ok_or_else(damaged)
     }
 
     /// Refuses a batch if the disk has too little free space. A disk that fills up during a write would stop the
@@ -390,8 +390,8 @@ impl Store {
         self.check_space(0)?;
         // The old backend holds the file lock, so drop it first.
         drop_backend(self.backend.take());
-        let (backend, tallies, number) = open_backend(&self.opener).map_err(|error| self.remember(error))?;
-        (self.tallies, self.number) = (tallies, number);
+        let (backend, tree_checksums, number) = open_backend(&self.opener).map_err(|error| self.remember(error))?;
+        (self.tree_checksums, self.number) = (tree_checksums, number);
         self.check_age()?;
         if let Some(path) = self.replaced_file.clone() {
             self.watch_records_file(path).map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
@@ -419,18 +419,18 @@ pub(super) fn check_free(dir: &Path, needed_bytes: u64) -> Result<(), StoreError
     Ok(())
 }
 
-fn open_backend(opener: &Opener) -> Result<(Box<dyn Backend>, Tallies, u64), StoreError> {
+fn open_backend(opener: &Opener) -> Result<(Box<dyn Backend>, TreeChecksums, u64), StoreError> {
     catch(|| {
         let backend = opener()?;
-        let mut tallies = Tallies::new();
+        let mut tree_checksums = TreeChecksums::new();
         for tree in Tree::ALL {
-            // A tree that was never written has no tally, and should have no records.
-            let Some(bytes) = backend.read(&tally_key(tree))? else { continue };
-            tallies.insert(tree, Tally::from_bytes(tree, &bytes));
+            // A tree that was never written has no checksum, and should have no records.
+            let Some(bytes) = backend.read(&tree_checksum_key(tree))? else { continue };
+            tree_checksums.insert(tree, TreeChecksum::from_bytes(tree, &bytes));
         }
         // A damaged number reads as 0, and is older than any watermark.
         let number = backend.read(NUMBER_KEY)?.and_then(|bytes| Some(u64::from_le_bytes(bytes.try_into().ok()?)));
-        Ok((backend, tallies, number.unwrap_or(0)))
+        Ok((backend, tree_checksums, number.unwrap_or(0)))
     })
 }
 

@@ -263,7 +263,7 @@ fn an_encrypted_record_under_another_key_is_damage_even_with_a_correct_checksum(
     let disk = Disk::new(StoreKind::Redb, true);
     put(&mut disk.open(), Tree::Cells, &["a"]);
     let stored = disk.raw().read(&disk.flat_key(Tree::Cells, b"a")).unwrap().unwrap();
-    // A store without a key keeps the tally correct, as an attacker would.
+    // A store without a key keeps the tree checksum correct, as an attacker would.
     let mut forger = super::open::open_files(&store_dir(disk.dir.path()), disk.kind, None).unwrap();
     write(&mut forger, |batch| batch.put(Tree::Cells, "b", &stored[8..]));
     drop(forger);

@@ -5,18 +5,18 @@
 //! the store, the lock file and the node's key.
 //!
 //! ```text
-//! contract    the guarantees and errors of a store
-//! checked     the code that all backends share: trees, checksums, tallies, panics, the space reserve
-//! sled, redb  the backends: one flat ordered map each
-//! log         the write-ahead log, which takes each commit before the store does
-//! redo        the file that makes a large flush atomic
-//! history     the files of the archive
-//! open        the directory's layout and format
-//! datadir     the lock and the key
-//! encryption  encrypts all of these files, if the user gives a key
-//! tally       finds missing records
-//! watermark   detects that the last batches are missing
-//! quarantine  sets a damaged store aside, and reads back what is intact
+//! contract       the guarantees and errors of a store
+//! checked        the code that all backends share: trees, checksums, panics, the space reserve
+//! sled, redb     the backends: one flat ordered map each
+//! log            the write-ahead log, which takes each commit before the store does
+//! redo           the file that makes a large flush atomic
+//! history        the files of the archive
+//! open           the directory's layout and format
+//! datadir        the lock and the key
+//! encryption     encrypts all of these files, if the user gives a key
+//! tree_checksum  finds missing records
+//! watermark      detects that the last batches are missing
+//! quarantine     sets a damaged store aside, and reads back what is intact
 //! ```
 //!
 //! This module does not know what the bytes mean. It never deletes a damaged store, and never returns a record with a
@@ -36,7 +36,7 @@ mod record;
 mod redb;
 mod redo;
 mod sled;
-mod tally;
+mod tree_checksum;
 mod watermark;
 
 #[cfg(test)]

@@ -33,8 +33,8 @@ pub(super) fn end_of(tree: Tree) -> Vec<u8> {
 /// The number of the last batch is stored under this key. The number has eight bytes, little endian.
 pub(super) const NUMBER_KEY: &[u8] = &[0, 0];
 
-/// The key of a tree's tally. It sorts before all trees.
-pub(super) fn tally_key(tree: Tree) -> Vec<u8> {
+/// The key of a tree's checksum. It sorts before all trees.
+pub(super) fn tree_checksum_key(tree: Tree) -> Vec<u8> {
     vec![0, tag(tree)]
 }
 

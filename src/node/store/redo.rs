@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! <data dir>/store/REDO   header, then the batches
-//! header                  number of the store's last batch · hash of its tallies · number of batches · xxh3-64 of these
+//! header                  number of the store's last batch · hash of its tree checksums · number of batches
+//!                         · xxh3-64 of these
 //! batch                   length · xxh3-64 of the records, with the batch's number as the seed · records
 //! record                  length of the key u32 · key · length of the value u32 (0 removes the key) · value
 //! ```

@@ -293,7 +293,7 @@ pub(super) fn emit_difference(difference: &Difference, out: &mut Outbox) {
         let has_escalated = earlier.as_ref().is_none_or(|earlier| earlier.escalated != conflict.escalated);
         match earlier {
             None => {
-                out.tally.conflicts_detected += 1;
+                out.statistics.conflicts_detected += 1;
                 out.emit(Event::ConflictDetected(conflict.clone()));
             }
             Some(earlier) if earlier.has_changed(conflict) || has_escalated => {
@@ -306,7 +306,7 @@ pub(super) fn emit_difference(difference: &Difference, out: &mut Outbox) {
         }
     }
     for conflict in &difference.ended {
-        out.tally.conflicts_ended += 1;
+        out.statistics.conflicts_ended += 1;
         out.emit(Event::ConflictEnded(conflict.clone()));
     }
 }

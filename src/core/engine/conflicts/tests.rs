@@ -265,7 +265,7 @@ fn a_value_that_moves_during_a_check_is_not_seen_twice() {
     world.put(0, "hosts/1", json!({ "ip": 5 }));
     world.put(0, "hosts/4", json!({ "ip": 1 }));
     world.run(3_000);
-    assert_eq!(world.replica(0).tally().conflicts_detected, 0);
+    assert_eq!(world.replica(0).statistics().conflicts_detected, 0);
     world.put(0, "hosts/2", json!({ "ip": 1 }));
     world.run(3_000);
     assert_eq!(Vec::from_iter(world.replica(0).conflicts().iter().flat_map(|it| &it.others)), ["hosts/4"]);

@@ -267,7 +267,7 @@ impl Consensus {
             // This node must catch up first.
             Step::Decided { verdict: QuorumReply::Behind, .. } => self.try_later(register, cx),
             Step::Decided { verdict, promise } => {
-                self.tally.decided += 1;
+                self.statistics.decided += 1;
                 self.took.record(cx.now.mono_us.saturating_sub(running.at.begun_us));
                 self.transfer.note_decided(register, promise.version);
                 self.keep_promise(register, promise);
@@ -305,7 +305,7 @@ impl Consensus {
     fn try_later(&mut self, register: &Arc<str>, cx: &Context<'_>) {
         let draw = xxh3_64(&[self.id.to_bytes().as_slice(), &self.round.to_le_bytes()].concat());
         let Some(running) = self.running.get_mut(register) else { return };
-        self.tally.lost += 1;
+        self.statistics.lost += 1;
         running.proposal = None;
         let has_lost_for_long = running.attempts > 5 && cx.now.mono_us >= running.at.begun_us + ASK_US / 2;
         let most_us = match running.at.request {
@@ -351,10 +351,10 @@ impl Consensus {
         match &outcome {
             Ok(_) => {}
             Err(QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters) => {
-                self.tally.no_quorum += 1
+                self.statistics.no_quorum += 1
             }
-            Err(QuorumError::Unknown | QuorumError::Broken) => self.tally.unknown += 1,
-            Err(_) => self.tally.refused += 1,
+            Err(QuorumError::Unknown | QuorumError::Broken) => self.statistics.unknown += 1,
+            Err(_) => self.statistics.refused += 1,
         }
         if !self.on_own(id, &outcome, cx) {
             self.actions.push(Action::Answered { register: register.clone(), id, outcome });

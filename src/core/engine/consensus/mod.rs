@@ -30,4 +30,4 @@ mod transfer;
 mod tests;
 
 pub(in crate::engine) use state::{Action, Context};
-pub use state::{BallotTally, Consensus};
+pub use state::{BallotStatistics, Consensus};

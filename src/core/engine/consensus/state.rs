@@ -78,7 +78,7 @@ pub(in crate::engine) enum Action {
 
 /// Counters of requests and attempts since this process started.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct BallotTally {
+pub struct BallotStatistics {
     /// The requests that a majority answered.
     pub decided: u64,
     /// The requests that reached no majority.
@@ -127,7 +127,7 @@ pub struct Consensus {
     pub(super) evidence: BTreeMap<NodeId, DurabilityEvidence>,
     /// The number of ops of each earlier incarnation of this node, as found on the disk at startup.
     pub(super) past: BTreeMap<Incarnation, u64>,
-    pub(super) tally: BallotTally,
+    pub(super) statistics: BallotStatistics,
     pub(super) took: Timing,
     /// The names of the held locks, according to the values that this voter accepted. Without this set, listing the
     /// locks would read every register.
@@ -175,8 +175,8 @@ impl Consensus {
     }
 
     /// Statistics since the process started.
-    pub fn tally(&self) -> BallotTally {
-        self.tally
+    pub fn statistics(&self) -> BallotStatistics {
+        self.statistics
     }
 
     /// The duration of each decision since the start, from the request to its result.

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::state::Action;
 use super::sweep::Sweep;
 use super::transfer::Transfer;
-use super::{BallotTally, Consensus, freed};
+use super::{BallotStatistics, Consensus, freed};
 use crate::clock::{NodeId, ReplicaId};
 use crate::document::codec::{DecodeError, decode_serde, encode_serde};
 use crate::engine::paxos::acceptor::RegisterRecord;
@@ -129,7 +129,7 @@ impl Consensus {
             publish_checks: BTreeMap::new(),
             evidence: BTreeMap::new(),
             past: own.map(|(replica, seq)| (replica.incarnation, seq)).collect(),
-            tally: BallotTally::default(),
+            statistics: BallotStatistics::default(),
             took: Timing::default(),
             held: BTreeSet::new(),
             waiting: Vec::new(),

@@ -361,7 +361,7 @@ fn renewals_share_a_commit_and_wait_at_most_200_ms() {
     }
     let mut commits_of = |names: &[String]| {
         world.settle();
-        let (commits, mut asked) = (world.replica(1).tally().commits, Vec::new());
+        let (commits, mut asked) = (world.replica(1).statistics().commits, Vec::new());
         for step in 0..20 {
             if let Some(name) = names.get(step) {
                 let token = world.replica(0).ballots().acceptor().guard(name).unwrap().lock.token;
@@ -372,7 +372,7 @@ fn renewals_share_a_commit_and_wait_at_most_200_ms() {
         }
         world.drain_wires();
         assert!(asked.iter().all(|id| matches!(world.answer(0, *id), Some(Ok(QuorumReply::Lock(LockVerdict::Is(_)))))));
-        world.replica(1).tally().commits - commits
+        world.replica(1).statistics().commits - commits
     };
     assert_eq!(commits_of(&names), commits_of(&names[..1]));
 }
@@ -459,8 +459,8 @@ fn a_lock_counts_as_held_until_its_release_even_after_a_restart() {
     assert_eq!([0, 1, 2].map(|node| held(&world, node)), [["other"]; 3]);
     world.lock(1, LockChange::Read);
     let ballots = world.replica(1).ballots();
-    assert!(ballots.tally().decided >= 2);
-    assert_eq!(ballots.took().count(), ballots.tally().decided, "each decision took some time");
+    assert!(ballots.statistics().decided >= 2);
+    assert_eq!(ballots.took().count(), ballots.statistics().decided, "each decision took some time");
 }
 
 #[test]

@@ -285,7 +285,7 @@ impl Persistence {
         }
         if let DiskWrite::Flush(_) = done.write {
             self.flushed = done.number + 1;
-            cx.out.tally.flushes += 1;
+            cx.out.statistics.flushes += 1;
         }
         done.commit.map(|commit| self.on_committed(commit, done.number, cx))
     }
@@ -297,7 +297,7 @@ impl Persistence {
     }
 
     fn on_committed(&mut self, commit: Commit, number: u64, cx: &mut Context<'_>) -> Waiting {
-        cx.out.tally.commits += 1;
+        cx.out.statistics.commits += 1;
         let before = std::mem::replace(&mut self.durable, commit.clock).get(cx.own.slot);
         let seq = self.durable.get(cx.own.slot);
         if seq > before {

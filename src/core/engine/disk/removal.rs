@@ -63,7 +63,7 @@ fn next_floor(durable: &Clock, cx: &mut DataContext<'_>) -> Option<Clock> {
     if state.floor().covers_all(floor) {
         return None;
     }
-    cx.out.tally.floors_raised += 1;
-    cx.out.tally.floors_forced += u64::from(forced);
+    cx.out.statistics.floors_raised += 1;
+    cx.out.statistics.floors_forced += u64::from(forced);
     Some(floor.clone())
 }

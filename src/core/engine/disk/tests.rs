@@ -221,25 +221,25 @@ fn log_files_of_earlier_starts_stay_until_every_member_has_their_batches() {
 fn a_burst_of_writes_that_nobody_awaits_shares_one_commit_but_a_single_write_does_not_wait() {
     let mut world = cluster(1);
     world.put(0, "vms/0", json!({"a": 1}));
-    let commits = world.replica(0).tally().commits;
+    let commits = world.replica(0).statistics().commits;
     for n in 1..10 {
         let (write, now) = ((Address::new("vms", &n.to_string()).unwrap(), Write::Put(Default::default())), world.now);
         world.nodes[0].replica.write(&[write], Awaited::No, now).unwrap();
         world.carry_out(0);
     }
-    assert_eq!(world.replica(0).tally().commits, commits);
+    assert_eq!(world.replica(0).statistics().commits, commits);
     world.pass(1);
-    assert_eq!(world.replica(0).tally().commits, commits + 1);
+    assert_eq!(world.replica(0).statistics().commits, commits + 1);
     world.restart(0, None);
     assert_eq!(world.get(0, "vms/9"), json!({}));
 
     world.put(0, "vms/0", json!({"a": 2}));
     world.now.mono_us += 200;
     let (write, now) = ((Address::parse("vms/0").unwrap(), Write::Delete), world.now);
-    let commits = world.replica(0).tally().commits;
+    let commits = world.replica(0).statistics().commits;
     world.nodes[0].replica.write(&[write], Awaited::No, now).unwrap();
     world.carry_out(0);
-    assert_eq!(world.replica(0).tally().commits, commits + 1);
+    assert_eq!(world.replica(0).statistics().commits, commits + 1);
 }
 
 #[test]

@@ -105,7 +105,7 @@ impl Parked {
             out.commit.hurry();
         }
         if batch.last() <= applied_until(batch, cx) {
-            cx.out.tally.batches_duplicate += 1;
+            cx.out.statistics.batches_duplicate += 1;
             return Ok(());
         }
         // The slot in the header is already one of this node's slots. The ops still contain the slots of the peer.
@@ -138,8 +138,8 @@ impl Parked {
             ParkedBatch { count: batch.count, signature: batch.signature, ops: batch.encode_ops(ops, OwnSlots), from };
         let unbounded = cx.config.planted(Mutant::ParkingUnbounded);
         let done = self.insert((batch.replica, batch.first), parked, &cx.config.limits, unbounded);
-        cx.out.tally.batches_parked += u64::from(done == Some(true));
-        cx.out.tally.batches_dropped += u64::from(done.is_none());
+        cx.out.statistics.batches_parked += u64::from(done == Some(true));
+        cx.out.statistics.batches_dropped += u64::from(done.is_none());
         // If the author sent this batch after a gap, request the missing batches from the author. A missing superseded
         // dot may still arrive from a third node. If that dot never arrives, the reports of the peers reveal the gap.
         let is_from_author = cx.state.replica_table().id(batch.replica).node == from;
@@ -233,7 +233,7 @@ impl Parked {
 fn try_apply(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) -> Result<(), NotYet> {
     let applied = applied_until(batch, cx);
     if batch.last() <= applied {
-        cx.out.tally.batches_duplicate += 1;
+        cx.out.statistics.batches_duplicate += 1;
         return Err(NotYet::Duplicate);
     }
     check_author(batch, ops, cx)?;
@@ -254,7 +254,7 @@ fn relay(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut LinkContex
     let to = cx.membership.tree().map(|tree| tree.passes_on(Some(&from), &origin)).unwrap_or_default();
     if !to.is_empty() {
         let batch = Batch { ops: &batch.encode_ops(ops, OwnSlots), ..*batch };
-        cx.out.tally.batches_relayed += send_live(batch, false, &to, &cx.state, cx.peers, cx.config, cx.out);
+        cx.out.statistics.batches_relayed += send_live(batch, false, &to, &cx.state, cx.peers, cx.config, cx.out);
     }
 }
 
@@ -276,7 +276,7 @@ fn check_author(batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) 
             Err(NotYet::Quarantined(cx.fences.quarantine(batch, ops, cx.state, &cx.config.limits, cx.out)))
         }
         _ => {
-            cx.out.tally.refused += 1;
+            cx.out.statistics.refused += 1;
             Err(NotYet::Refused)
         }
     }
@@ -306,8 +306,8 @@ fn on_applied(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataC
         }
         _ => cx.out.commit.touch(),
     }
-    cx.out.tally.batches_applied += 1;
-    cx.out.tally.ops_applied += ops.len() as u64;
+    cx.out.statistics.batches_applied += 1;
+    cx.out.statistics.ops_applied += ops.len() as u64;
     if let Some(latest) = ops.iter().map(|op| op.at).filter(|at| !at.is_raised()).max() {
         let cx = &mut cx.links();
         observe_stamp(batch.replica, latest, cx);
@@ -335,7 +335,7 @@ fn check_signature(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut 
         && !cx.config.planted(Mutant::SignatureUnchecked)
         && !cx.own.keys.verify(&replica.node, &hash, &batch.signature)
     {
-        cx.out.tally.refused += 1;
+        cx.out.statistics.refused += 1;
         cx.out.raise(Incident::Forged { replica: (&replica).into(), seq: batch.last() }, cx.now);
         return Err(NotYet::Refused);
     }

@@ -147,7 +147,7 @@ impl Membership {
         let Some(link) = &mut record.link else { return Ok(()) };
         let Some(inquiry) = &mut link.inquiry else {
             // The peer may have sent this message before it got our refusal.
-            cx.out.tally.refused += 1;
+            cx.out.statistics.refused += 1;
             return Ok(());
         };
         let (answer, finding) = inquiry.handle(message, cx.now.mono_ms())?;

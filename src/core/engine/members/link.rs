@@ -58,7 +58,7 @@ impl Membership {
     pub fn on_hello(&mut self, peer: NodeId, hello: Hello, cx: &mut Context<'_>) -> bool {
         // A hello is valid only for the node that the transport authenticated.
         if hello.replica.node != peer || hello.name.len() > 256 {
-            cx.out.tally.refused += 1;
+            cx.out.statistics.refused += 1;
             return false;
         }
         let Some(record) = cx.peers.get_mut(&peer) else { return false };
@@ -223,7 +223,7 @@ impl Membership {
 }
 
 fn refuse(peer: NodeId, refusal: Refusal, cx: &mut Context<'_>) {
-    cx.out.tally.refused += 1;
+    cx.out.statistics.refused += 1;
     cx.send(peer, &Message::Refuse(refusal));
 }
 

@@ -163,7 +163,7 @@ impl Replica {
             wire.finish(slots, done.is_err());
         }
         if let Err(error) = done {
-            self.out.tally.malformed += 1;
+            self.out.statistics.malformed += 1;
             self.out.push(Output::Disconnect { peer, link, reason: format!("malformed message: {error}") });
         }
     }

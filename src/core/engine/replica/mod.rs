@@ -44,7 +44,7 @@ use super::members::fence::Fences;
 use super::members::gate::FEATURE_LEVEL;
 use super::members::peer::Peers;
 use super::members::{Membership, member};
-use super::outbox::{Outbox, Tally};
+use super::outbox::{Outbox, Statistics};
 use super::partition::Cuts;
 use super::past::ClockReports;
 use super::schemas::Schemas;
@@ -253,8 +253,8 @@ impl Replica {
     }
 
     /// Statistics since the process started.
-    pub fn tally(&self) -> Tally {
-        self.out.tally
+    pub fn statistics(&self) -> Statistics {
+        self.out.statistics
     }
 
     /// The current incidents, oldest first. Each comes with the wall-clock time in ms at which it last occurred.

@@ -66,7 +66,7 @@ impl Replica {
             |id| self.state.replica_table().slot(&id).is_some_and(|slot| self.fences.bars(slot, u64::MAX).is_some());
         let trusted =
             self.peers.iter().filter(|(_, peer)| peer.established().is_some() && !peer.replica.is_some_and(is_fenced));
-        let (peers, repaired) = (trusted.map(|(node, _)| *node).collect(), self.out.tally.entries_mended);
+        let (peers, repaired) = (trusted.map(|(node, _)| *node).collect(), self.out.statistics.entries_mended);
         Surroundings { live: self.live(), peers, wall_ms: now.wall_ms, mono_ms: now.mono_ms(), repaired }
     }
 

@@ -143,7 +143,7 @@ impl Checker {
             let clock = asked_clock(everyone, cx);
             cx.send(peer, &Message::Check { session, clock });
         }
-        cx.out.tally.checks += 1;
+        cx.out.statistics.checks += 1;
         self.round = Some(round);
     }
 

@@ -158,7 +158,7 @@ impl Puller {
             };
             let message = Message::SyncRequest { session: pull.session, goal, clock: asked_clock(false, cx) };
             self.current = Some(pull);
-            cx.out.tally.pulls += 1;
+            cx.out.statistics.pulls += 1;
             cx.send(peer, &message);
             return;
         }
@@ -230,7 +230,7 @@ impl Puller {
             pull.compared = Some((scope, BTreeSet::new()));
         }
         pull.start = Some(Start { complete, clock, heads: entries.to_vec(), floor });
-        cx.out.tally.pulls_full += u64::from(mode != Mode::Incremental || whole);
+        cx.out.statistics.pulls_full += u64::from(mode != Mode::Incremental || whole);
         if self.current.as_ref().is_some_and(|pull| is_barred(pull, cx)) {
             self.abandon_pull(cx);
             self.start_pull(cx);
@@ -277,7 +277,7 @@ impl Puller {
     /// Ends the current session, and keeps none of its cells.
     pub(super) fn on_bad_chunk(&mut self, error: DecodeError, cx: &mut LinkContext<'_>) -> DecodeError {
         self.current = None;
-        cx.out.tally.pulls_broken += 1;
+        cx.out.statistics.pulls_broken += 1;
         error
     }
 
@@ -324,7 +324,7 @@ impl Puller {
         }
         // The sender may have been fenced since the session began.
         if is_barred(&pull, &cx.links()) {
-            cx.out.tally.pulls_broken += 1;
+            cx.out.statistics.pulls_broken += 1;
             self.start_pull(&mut cx.links());
             return None;
         }
@@ -357,8 +357,8 @@ impl Puller {
         }
         cx.fences.forget_covered(cx.state.clock(), cx.out);
         cx.out.commit.touch();
-        cx.out.tally.cells_pulled += cells as u64;
-        cx.out.tally.bytes_pulled += bytes as u64;
+        cx.out.statistics.cells_pulled += cells as u64;
+        cx.out.statistics.bytes_pulled += bytes as u64;
         let (complete, took_ms) = (start.complete || compared, cx.now.mono_ms().saturating_sub(pull.started_ms));
         let event = Event::CaughtUp { peer: pull.peer, cells, bytes, complete, took_ms };
         Some(Finished::CatchUp { has_data: pull.has_data, event: event.into() })

@@ -203,7 +203,7 @@ impl Puller {
     pub(super) fn abandon_pull(&mut self, cx: &mut LinkContext<'_>) {
         let Some(mut pull) = self.current.take() else { return };
         if pull.link.is_some() {
-            cx.out.tally.pulls_broken += 1;
+            cx.out.statistics.pulls_broken += 1;
             cx.send(pull.peer, &Message::SyncCancel { session: pull.session });
         }
         if let (Aim::CatchUp, Phase::Reconciling(own)) = (&pull.aim, &pull.phase) {
@@ -249,7 +249,7 @@ impl Puller {
         self.stalls.remove(&peer);
         if let Some(pull) = self.current.as_mut().filter(|pull| pull.peer == peer) {
             pull.link = None;
-            cx.out.tally.pulls_broken += 1;
+            cx.out.statistics.pulls_broken += 1;
             self.start_pull(cx);
         }
     }

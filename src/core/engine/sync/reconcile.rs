@@ -110,7 +110,7 @@ impl Puller {
     }
 
     fn on_difference(&mut self, peer: NodeId, session: u64, difference: Difference, cx: &mut LinkContext<'_>) {
-        cx.out.tally.compared += 1;
+        cx.out.statistics.compared += 1;
         let Some(pull) = self.pull_mut(peer, session) else { return };
         pull.expect_cells(cx.now);
         if let Some((_, ours)) = &mut pull.compared {
@@ -168,7 +168,7 @@ impl Puller {
         if repaired != Repaired::default() {
             cx.state.log_repair();
             cx.out.commit.touch();
-            cx.out.tally.entries_mended += (repaired.added + repaired.dropped) as u64;
+            cx.out.statistics.entries_mended += (repaired.added + repaired.dropped) as u64;
             let Repaired { added, dropped } = repaired;
             cx.out.raise(
                 Incident::Mended { peer: pull.peer.into(), added, dropped, by_majority: how == Repair::Take },

@@ -193,7 +193,7 @@ impl Puller {
         *kept = std::mem::take(lacked);
         let (whole, wanted) = (difference.is_none(), difference.take().unwrap_or_default().theirs);
         pull.phase = Phase::receiving(cx.now);
-        cx.out.tally.bytes_reused += pull.reused.bytes() as u64;
+        cx.out.statistics.bytes_reused += pull.reused.bytes() as u64;
         cx.send(peer, &Message::SyncFound { session, of: Compared::Kept, whole, wanted });
     }
 }
@@ -242,6 +242,6 @@ mod tests {
         // The sender has changed a few cells of its own member at its start.
         assert!(puller(&world).kept.cells.len() > 980, "{} cells", puller(&world).kept.cells.len());
         world.run(20_000);
-        assert!(world.agree() && world.replica(1).tally().bytes_reused > 0);
+        assert!(world.agree() && world.replica(1).statistics().bytes_reused > 0);
     }
 }

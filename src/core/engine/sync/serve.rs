@@ -274,7 +274,7 @@ impl Server {
             cx.send(peer, &Message::SyncGone { session });
             return;
         };
-        cx.out.tally.serves += 1;
+        cx.out.statistics.serves += 1;
         let mut meet = cx.state.clock().clone();
         meet.meet(&theirs);
         let tombstones_above = repair.is_none().then(|| cx.state.floor().clone());

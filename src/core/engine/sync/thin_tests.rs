@@ -66,7 +66,7 @@ fn a_session_with_a_peer_that_lacks_the_staged_cells_keeps_them() {
     assert_eq!(world.get(2, "things/000"), json!(null));
     world.heal();
     world.settle();
-    assert!(world.agree() && world.replica(2).tally().bytes_reused > BYTES * 4 / 10);
+    assert!(world.agree() && world.replica(2).statistics().bytes_reused > BYTES * 4 / 10);
 }
 
 /// Links node 2 to node 0 or 1. The link breaks before it has brought more than `bytes` to node 2.
@@ -115,16 +115,17 @@ fn a_large_value_arrives_although_no_link_lives_long_enough_for_it() {
             link_briefly(&mut world, peer, 300_000);
         }
         assert!(world.get(2, "things/large") == large, "{peers:?}");
-        assert_eq!(world.replica(2).tally().malformed, 0);
+        assert_eq!(world.replica(2).statistics().malformed, 0);
     }
 }
 
 #[test]
 fn the_estimate_of_the_rest_is_close() {
     let mut world = half_way(&[0, 1], &[2]);
-    let (progress, before) = (world.replica(2).sync().puller().progress(world.now).unwrap(), world.replica(2).tally());
+    let (progress, before) =
+        (world.replica(2).sync().puller().progress(world.now).unwrap(), world.replica(2).statistics());
     world.drain_wires();
-    let left = world.replica(2).tally().bytes_pulled - before.bytes_pulled - progress.received_bytes;
+    let left = world.replica(2).statistics().bytes_pulled - before.bytes_pulled - progress.received_bytes;
     assert!(progress.left_bytes.unwrap().abs_diff(left) < left / 10, "{progress:?}, but {left} bytes were left");
 }
 
@@ -160,11 +161,11 @@ fn a_slow_session_does_not_stall_but_gives_way_to_another_peer() {
 fn ops_that_wait_for_a_busy_link_are_not_pulled() {
     let mut world = TestCluster::new(3);
     world.settle();
-    let pulls = world.replica(2).tally().pulls;
+    let pulls = world.replica(2).statistics().pulls;
     world.put(0, "things/late", json!({"text": ""}));
     world.pass(10);
     congest(&mut world, 10_000);
-    assert_eq!(world.replica(2).tally().pulls, pulls);
+    assert_eq!(world.replica(2).statistics().pulls, pulls);
     // The batch never comes, and the link is not busy any more.
     world.wires.entry((0, 2)).or_default().retain(|(_, bytes)| Message::kind(bytes) != "batch");
     world.settle();

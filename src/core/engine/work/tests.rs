@@ -32,7 +32,7 @@ impl Meter {
 
     /// The last step of a catch-up does not count.
     fn step<T>(&mut self, node: usize, step: impl FnOnce(&mut TestCluster) -> T) -> T {
-        let pulled = |world: &TestCluster| world.replica(node).tally().cells_pulled;
+        let pulled = |world: &TestCluster| world.replica(node).statistics().cells_pulled;
         let (visits, before) = (VISITS.get(), pulled(&self.world));
         let result = step(&mut self.world);
         if pulled(&self.world) == before {
@@ -150,7 +150,7 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.world.restart(0, None);
     meter.world.heal();
     meter.run_until(1, TestCluster::agree);
-    assert!(meter.world.replica(1).tally().bytes_reused > 0);
+    assert!(meter.world.replica(1).statistics().bytes_reused > 0);
     meter.end_part("rest of a join");
 
     meter.world.run(20_000);
@@ -158,10 +158,10 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.write(1..2, &Write::Delete);
     let clock = meter.world.replica(0).state().clock().clone();
     meter.world.nodes[0].replica.state.raise_floor(&clock);
-    let compared = meter.world.replica(1).tally().compared;
+    let compared = meter.world.replica(1).statistics().compared;
     meter.world.heal();
     meter.run_until(1, TestCluster::agree);
-    assert!(meter.world.replica(1).tally().compared > compared && meter.world.get(1, &name(1)).is_null());
+    assert!(meter.world.replica(1).statistics().compared > compared && meter.world.get(1, &name(1)).is_null());
     meter.end_part("return below the floor");
 
     meter.world.run(20_000);

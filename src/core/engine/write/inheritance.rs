@@ -160,7 +160,7 @@ impl Inheritance {
         // Only the last op on a cell may take them, because the plans of later ops would not know of it.
         for (address, op) in planned.iter_mut().rev().filter(|(_, op)| is_share(op)) {
             let Some(document) = cx.state.document(address.as_str()) else { continue };
-            cx.out.tally.shares_inherited += counter::take_over(op, document, is_inherited, &mut replaced);
+            cx.out.statistics.shares_inherited += counter::take_over(op, document, is_inherited, &mut replaced);
         }
         Ok(())
     }
@@ -208,7 +208,7 @@ mod tests {
         world.settle();
         world.partition(&[3], &[0, 1, 2]);
         count_and_stop(world);
-        assert_eq!(world.replica(3).tally().shares_inherited, CLAIMED_MIN as u64);
+        assert_eq!(world.replica(3).statistics().shares_inherited, CLAIMED_MIN as u64);
         let original = world.disk(3);
         for disk in [copy, original] {
             world.restart(3, Some(disk));

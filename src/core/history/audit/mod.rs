@@ -13,7 +13,7 @@
 //! | [`signed_head`], [`retention`] | signed chain heads, and removing old records so that the rest can still be verified |
 //! | [`verify`](mod@verify), [`walk`], [`finding`] | detecting deleted, edited, exchanged and cut-off records |
 //! | [`index`], [`query`] | finding records |
-//! | [`survey`], [`patterns`], [`tally`] | frequent, recurring and flapping conflicts, and how they were settled |
+//! | [`survey`], [`patterns`], [`frequent`] | frequent, recurring and flapping conflicts, and how they were settled |
 //! | [`mark`] | states to go back to |
 //! | [`export`](mod@export), [`import`](mod@import), [`archive`] | JSON lines, and the chains of other nodes |
 //!
@@ -24,6 +24,7 @@ pub mod chain;
 pub(crate) mod detail;
 pub mod export;
 mod flapping;
+pub(crate) mod frequent;
 mod hash;
 pub mod import;
 pub(crate) mod index;
@@ -40,7 +41,6 @@ pub(crate) mod retention;
 pub mod row;
 pub(crate) mod signed_head;
 pub mod survey;
-pub(crate) mod tally;
 #[cfg(test)]
 mod test_chain;
 pub mod verify;

@@ -11,9 +11,9 @@ use serde_json::Value;
 use super::Kind;
 use super::detail::{NODES, STRATEGY, VALUE};
 use super::flapping::{FlapDetector, Seen, flapping};
+use super::frequent::{FrequentKeys, KEYS_MAX};
 pub use super::patterns::{Count, FieldCount, Flapping, PairCount, Patterns, Window};
 use super::record::RecordRef;
-use super::tally::{KEYS_MAX, Tally};
 
 /// The strategy name for a decision by a person.
 const MANUAL: &str = "manual";
@@ -29,11 +29,11 @@ const NAME_BYTES_MAX: usize = 128;
 pub struct Survey {
     window: Window,
     seen: Patterns,
-    documents: Tally<String>,
-    fields: Tally<(String, String)>,
-    collections: Tally<(String, String)>,
-    pairs: Tally<(String, String)>,
-    strategies: Tally<String>,
+    documents: FrequentKeys<String>,
+    fields: FrequentKeys<(String, String)>,
+    collections: FrequentKeys<(String, String)>,
+    pairs: FrequentKeys<(String, String)>,
+    strategies: FrequentKeys<String>,
     manual: u64,
     /// The ids of up to [`KEYS_MAX`] open conflicts. If such a conflict is recorded again, it does not count twice.
     open: BTreeSet<String>,
@@ -47,11 +47,11 @@ impl Survey {
         Self {
             window,
             seen: Patterns::default(),
-            documents: Tally::default(),
-            fields: Tally::default(),
-            collections: Tally::default(),
-            pairs: Tally::default(),
-            strategies: Tally::default(),
+            documents: FrequentKeys::default(),
+            fields: FrequentKeys::default(),
+            collections: FrequentKeys::default(),
+            pairs: FrequentKeys::default(),
+            strategies: FrequentKeys::default(),
             manual: 0,
             open: BTreeSet::new(),
             detectors: BTreeMap::new(),

@@ -84,9 +84,9 @@ fn apply_remote() {
     writer.fill();
     writer.exchange(&mut reader);
     (0..REPEATS).for_each(|n| writer.write(&set(n)));
-    let (mut messages, before) = (writer.take_sent(), reader.replica.tally().ops_applied);
+    let (mut messages, before) = (writer.take_sent(), reader.replica.statistics().ops_applied);
     counted(&mut || reader.receive(std::mem::take(&mut messages)));
-    assert_eq!(reader.replica.tally().ops_applied - before, REPEATS as u64);
+    assert_eq!(reader.replica.statistics().ops_applied - before, REPEATS as u64);
 }
 
 /// Calls `run` with a batch and its ops. Each document has four ops.

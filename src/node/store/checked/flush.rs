@@ -109,8 +109,11 @@ impl Store {
 
     /// A hash of all records. One of them has the random id of the store.
     fn hash(&self) -> u64 {
-        let tallies = self.tallies.iter().flat_map(|(tree, tally)| tally.unwrap_or_default().to_bytes(*tree));
-        xxh3_64(&tallies.collect::<Vec<u8>>())
+        let tree_checksums = self
+            .tree_checksums
+            .iter()
+            .flat_map(|(tree, tree_checksum)| tree_checksum.unwrap_or_default().to_bytes(*tree));
+        xxh3_64(&tree_checksums.collect::<Vec<u8>>())
     }
 }
 

@@ -134,7 +134,7 @@ impl Fences {
         let kept = self.quarantine.keep(batch.replica, &row, limits);
         if kept {
             out.commit.touch();
-            out.tally.batches_quarantined += 1;
+            out.statistics.batches_quarantined += 1;
         }
         kept
     }

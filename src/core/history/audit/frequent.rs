@@ -1,29 +1,29 @@
 //! Counts the most frequent keys in limited memory (Misra and Gries, "Finding repeated elements", 1982).
 //!
-//! A full tally does not add a new key. Instead, it reduces all counts by one, and removes the keys whose count reaches
-//! zero. So a count can be too low. The error is at most the number of reductions, see [`Tally::short_by`]. Frequent
-//! keys always stay.
+//! A full summary does not add a new key. Instead, it reduces all counts by one, and removes the keys whose count
+//! reaches zero. So a count can be too low. The error is at most the number of reductions, see
+//! [`FrequentKeys::short_by`]. Frequent keys always stay.
 
 use std::collections::BTreeMap;
 
-/// The maximum number of keys in one tally. At about 150 bytes each, they take 2.5 MB. If all names have the maximum
+/// The maximum number of keys in one summary. At about 150 bytes each, they take 2.5 MB. If all names have the maximum
 /// length, they take 34 MB.
 pub const KEYS_MAX: usize = 16_384;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tally<K> {
+pub struct FrequentKeys<K> {
     counts: BTreeMap<K, u64>,
     keys_max: usize,
     short_by: u64,
 }
 
-impl<K> Default for Tally<K> {
+impl<K> Default for FrequentKeys<K> {
     fn default() -> Self {
         Self { counts: BTreeMap::new(), keys_max: KEYS_MAX, short_by: 0 }
     }
 }
 
-impl<K: Ord + Clone> Tally<K> {
+impl<K: Ord + Clone> FrequentKeys<K> {
     #[cfg(test)]
     pub fn new(keys_max: usize) -> Self {
         Self { keys_max: keys_max.max(1), ..Self::default() }
@@ -43,7 +43,7 @@ impl<K: Ord + Clone> Tally<K> {
         }
     }
 
-    /// The highest possible error of a count. It is 0 if all keys fit into the tally. Counts are never too high.
+    /// The highest possible error of a count. It is 0 if all keys fit into the summary. Counts are never too high.
     pub fn short_by(&self) -> u64 {
         self.short_by
     }
@@ -67,24 +67,24 @@ mod tests {
     proptest! {
         #[test]
         fn counts_stay_within_the_reported_error(keys in prop::collection::vec(0u8..12, 0..200), room in 1..14usize) {
-            let mut tally = Tally::new(room);
-            keys.iter().for_each(|key| tally.add(*key));
-            let counted: BTreeMap<u8, u64> = tally.top(usize::MAX, 1).into_iter().collect();
+            let mut frequent = FrequentKeys::new(room);
+            keys.iter().for_each(|key| frequent.add(*key));
+            let counted: BTreeMap<u8, u64> = frequent.top(usize::MAX, 1).into_iter().collect();
             prop_assert!(counted.len() <= room);
-            prop_assert!(tally.short_by() * (room as u64 + 1) <= keys.len() as u64);
+            prop_assert!(frequent.short_by() * (room as u64 + 1) <= keys.len() as u64);
             for key in 0..12 {
                 let truth = keys.iter().filter(|other| **other == key).count() as u64;
                 let count = counted.get(&key).copied().unwrap_or(0);
-                prop_assert!(count <= truth && count + tally.short_by() >= truth, "{}: {} of {}", key, count, truth);
+                prop_assert!(count <= truth && count + frequent.short_by() >= truth, "{}: {} of {}", key, count, truth);
             }
         }
     }
 
     #[test]
     fn equal_counts_are_sorted_by_key() {
-        let mut tally = Tally::default();
-        ["b", "a", "c", "c"].into_iter().for_each(|key| tally.add(key));
-        assert_eq!(tally.top(2, 1), [("c", 2), ("a", 1)]);
-        assert_eq!(tally.top(9, 2), [("c", 2)]);
+        let mut frequent = FrequentKeys::default();
+        ["b", "a", "c", "c"].into_iter().for_each(|key| frequent.add(key));
+        assert_eq!(frequent.top(2, 1), [("c", 2), ("a", 1)]);
+        assert_eq!(frequent.top(9, 2), [("c", 2)]);
     }
 }
