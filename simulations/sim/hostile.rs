@@ -152,7 +152,7 @@ fn lie(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
             voters: 0,
             has_data: true,
             times: Default::default(),
-            standing: Default::default(),
+            attributes: Default::default(),
             pulse: Pulse { beat: Beat::Steady, cannot_write: false, votes: 0 },
         }
         .encode()

@@ -24,7 +24,7 @@ impl World {
         if !self.hosts[host].is_up() {
             return;
         }
-        self.update_standing(host);
+        self.update_attributes(host);
         for peer in self.wanted(host) {
             let ends = pair(host, peer);
             let busy = self.network.between.contains_key(&ends) || self.network.opening.contains(&ends);

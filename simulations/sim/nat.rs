@@ -1,7 +1,7 @@
 //! Hosts that can only dial out. Two of them get a link only through a relay: a host that has links with both. The
 //! link has the delays of both hops, and breaks with either of them.
 
-use folkmoot_core::engine::message::{Reachability, Standing};
+use folkmoot_core::engine::message::{MemberAttributes, Reachability};
 
 use super::host::Host;
 use super::network::{Network, pair};
@@ -101,8 +101,8 @@ impl World {
         true
     }
 
-    /// Tells the replica its standing. A host behind NAT learns of the NAT only some time after its start.
-    pub(super) fn update_standing(&mut self, host: usize) {
+    /// Tells the replica its attributes. A host behind NAT learns of the NAT only some time after its start.
+    pub(super) fn update_attributes(&mut self, host: usize) {
         const PROBE_US: u64 = 1_000_000;
         let Some(process) = &mut self.hosts[host].process else { return };
         let reachability = match self.network.is_behind_nat(host) {
@@ -111,7 +111,7 @@ impl World {
             true => Reachability::BehindNat,
         };
         let abstains = self.plan.scenario.cluster.non_voting.contains(&host);
-        process.replica.set_standing(Standing { reachability, abstains });
+        process.replica.set_attributes(MemberAttributes { reachability, abstains });
     }
 }
 

@@ -54,7 +54,7 @@ impl World {
         {
             incarnation = last.incarnation.0;
         }
-        let after_ms = self.plan.scenario.cluster.expire_after.map_or(Expiry::LASTING.after_ms, |after| after.0);
+        let after_ms = self.plan.scenario.cluster.expire_after.map_or(Expiry::PERMANENT.after_ms, |after| after.0);
         Config {
             name: self.hosts[host].name.clone(),
             incarnation: Incarnation(incarnation),
@@ -64,7 +64,7 @@ impl World {
             disk_id: self.hosts[host].disk.id,
             max_clock_skew_ms: 500,
             replace_voters_after_ms: REPLACE_VOTERS_AFTER_MS,
-            expiry: Expiry { after_ms, ..Expiry::LASTING },
+            expiry: Expiry { after_ms, ..Expiry::PERMANENT },
             region: self.network.region(host).to_owned(),
             software: "simulated".into(),
             limits: self.limits,
@@ -196,7 +196,7 @@ impl Driver {
             waiting: Vec::new(),
         };
         world.hosts[host].process = Some(process);
-        world.update_standing(host);
+        world.update_attributes(host);
         world.happened(host, None, What::Start, u64::from(id.incarnation.0[0]), || format!("starts as {id:?}"));
         // After a rebuild or a rollback, the archive has ops that the store lacks. They must not show.
         world.ask_past(host, HybridTime::MAX);

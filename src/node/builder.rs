@@ -9,7 +9,7 @@ use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
 use folkmoot_core::conflict::{Case, CustomResolvers};
 use folkmoot_core::engine::hooks::Hooks;
 use folkmoot_core::engine::keys::{Ed25519, Keys};
-use folkmoot_core::engine::message::{MESSAGE_BYTES_MAX, Standing};
+use folkmoot_core::engine::message::{MESSAGE_BYTES_MAX, MemberAttributes};
 use folkmoot_core::engine::{Config, Expiry, Limits, Loaded, Now, Replica};
 use folkmoot_core::history::archive::Retention;
 use folkmoot_fleet::cache::CacheLimits;
@@ -454,7 +454,10 @@ impl Builder {
         })?;
         // This also carries out the first outputs of the replica: rows to store, and the first timer.
         inner.with_replica(|replica, _| {
-            replica.set_standing(Standing { abstains: !self.vote || self.is_ephemeral, ..Standing::default() })
+            replica.set_attributes(MemberAttributes {
+                abstains: !self.vote || self.is_ephemeral,
+                ..MemberAttributes::default()
+            })
         })?;
         // Dial the members that were loaded from the store.
         inner.write_book(&inner.replica.read());
@@ -529,7 +532,7 @@ impl Builder {
 
     fn config(&self, dir: Option<&DataDir>, found: Option<ClusterId>, rebuilt: bool) -> Config {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let expiry = if self.is_ephemeral { Expiry::EPHEMERAL } else { Expiry::LASTING };
+        let expiry = if self.is_ephemeral { Expiry::EPHEMERAL } else { Expiry::PERMANENT };
         Config {
             name: self.name.clone(),
             incarnation: Incarnation(random()),
@@ -595,7 +598,7 @@ impl Node {
         supervisor.spawn("knowledge", Ends::WithNode, crate::fleet::knowledge::follow(fleet.knowledge.clone()));
         supervisor.spawn("reports", Ends::WithNode, crate::fleet::messages::send_reports(node.clone()));
         supervisor.spawn("advisor", Ends::WithNode, crate::data::advisor::retrain_on_decisions(node.clone()));
-        supervisor.spawn("standing", Ends::WhenDone, crate::runtime::standing::follow(node.inner.clone()));
+        supervisor.spawn("attributes", Ends::WhenDone, crate::runtime::attributes::follow(node.inner.clone()));
         supervisor.spawn("rejoin", Ends::WithNode, crate::cluster::membership::come_back(members.clone()));
         supervisor.spawn(
             "announcement",

@@ -1,4 +1,5 @@
-//! Each lasting host has an instance of one service. It registers only once, so a new host must take the instance over.
+//! Each permanent host has an instance of one service. It registers only once, so a new host must take the instance
+//! over.
 
 use folkmoot_terminal::exit::Error;
 use serde::Deserialize;

@@ -14,10 +14,10 @@ pub fn names<'a>(hosts: impl IntoIterator<Item = &'a usize>) -> String {
     hosts.into_iter().map(|host| name(*host)).collect::<Vec<_>>().join(", ")
 }
 
-/// The last four of the lasting members are special. The ephemeral hosts come after them.
+/// The last four of the permanent members are special. The ephemeral hosts come after them.
 #[derive(Debug, Clone, Copy)]
 pub struct Roles {
-    /// The number of lasting members.
+    /// The number of permanent members.
     pub members: usize,
     pub hosts: usize,
 }
@@ -44,7 +44,7 @@ impl Roles {
         self.members - 1
     }
 
-    /// All lasting members except the one that is off.
+    /// All permanent members except the one that is off.
     pub fn active(self) -> Range<usize> {
         0..self.off()
     }

@@ -57,7 +57,7 @@ impl Fleet {
         })
     }
 
-    /// Starts the lasting nodes, and waits until they know each other and have chosen the voters.
+    /// Starts the permanent nodes, and waits until they know each other and have chosen the voters.
     pub async fn form(&self, journal: &Journal) -> Result<(), Error> {
         for host in 0..self.roles.members {
             self.start_node(host).await?;

@@ -276,8 +276,8 @@ fn nodes_with_equal_states_send_only_heartbeats() {
     assert_eq!(world.replica(0).statistics().pulls + world.replica(1).statistics().pulls, pulls, "nothing differs");
     // Each node sends one hello message. The message includes the id of the acceptor's store and the other node's last
     // report. These two fields take 57 bytes together.
-    // A heartbeat has two timestamps of 3 bytes each, and a byte for the standing. The empty base takes 21 bytes.
-    // The voter's first overview names both nodes, with 32 bytes each.
+    // A heartbeat has two timestamps of 3 bytes each, and a byte for the attributes. The empty base takes 21 bytes. The
+    // voter's first overview names both nodes, with 32 bytes each.
     // Protocol 2 adds its kind and the count of votes to a heartbeat, and a new link gets a clock report at once.
     let bound = 600 + 2 * (57 + 21 + 32 + 25) + 2 * 25 * (48 + 6 + 1 + 2);
     assert!(world.sent_bytes - before < bound, "{}", world.sent_bytes - before);

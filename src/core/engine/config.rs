@@ -79,13 +79,13 @@ pub struct Expiry {
 
 impl Expiry {
     /// Three days, as in Consul.
-    pub const LASTING: Self = Self { after_ms: 72 * 3_600_000, is_ephemeral: false };
+    pub const PERMANENT: Self = Self { after_ms: 72 * 3_600_000, is_ephemeral: false };
     /// Five minutes.
     pub const EPHEMERAL: Self = Self { after_ms: 300_000, is_ephemeral: true };
 }
 
 impl Default for Expiry {
     fn default() -> Self {
-        Self::LASTING
+        Self::PERMANENT
     }
 }

@@ -24,7 +24,7 @@ mod session;
 
 pub use self::lane::Lane;
 pub use self::presence::{
-    Beat, HOST_METRICS_BYTES_MAX, HostMetrics, Overview, Pulse, Reachability, Standing, Timestamps,
+    Beat, HOST_METRICS_BYTES_MAX, HostMetrics, MemberAttributes, Overview, Pulse, Reachability, Timestamps,
 };
 pub use self::rows::{AskedClock, ClockEntry, ClockReport, Round};
 pub use self::session::{Compared, Goal, Mode, Piece, SYMBOLS_MAX};
@@ -103,7 +103,7 @@ pub enum Message<'a> {
         voters: u64,
         has_data: bool,
         times: Timestamps,
-        standing: Standing,
+        attributes: MemberAttributes,
         pulse: Pulse,
     },
     /// These members have not answered the sender's probes.
@@ -283,7 +283,7 @@ impl Message<'_> {
                 w.u8(REPORT);
                 write_pairs(&mut w, report);
             }
-            Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse } => {
+            Message::Heartbeat { digests, report, voters, has_data, times, attributes, pulse } => {
                 w.u8(HEARTBEAT);
                 w.raw(&digests.clock.to_le_bytes());
                 w.raw(&digests.state.to_le_bytes());
@@ -292,7 +292,7 @@ impl Message<'_> {
                 w.u8(u8::from(*has_data));
                 w.varint(times.sent_ms);
                 w.varint(times.echo_ms);
-                w.u8(standing.to_byte());
+                w.u8(attributes.to_byte());
                 pulse.write(&mut w);
             }
             Message::Suspicion(nodes) => {
@@ -457,9 +457,9 @@ impl Message<'_> {
                 let report = read_pairs(&mut r, names)?;
                 let (voters, has_data) = (r.varint()?, r.u8()? != 0);
                 let times = Timestamps { sent_ms: r.varint()?, echo_ms: r.varint()? };
-                let standing = Standing::from_byte(r.u8()?)?;
+                let attributes = MemberAttributes::from_byte(r.u8()?)?;
                 let pulse = Pulse::read(&mut r)?;
-                Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse }
+                Message::Heartbeat { digests, report, voters, has_data, times, attributes, pulse }
             }
             SUSPICION => Message::Suspicion(read_nodes(&mut r)?),
             ASK_HOST_METRICS => Message::AskHostMetrics,

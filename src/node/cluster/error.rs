@@ -52,7 +52,7 @@ pub enum ClusterError {
     CutOff,
     /// The node has begun to leave, but nobody has confirmed its latest writes. It keeps running.
     #[error(
-        "this node has begun to leave, but no lasting member has confirmed its latest writes. So it keeps running: \
+        "this node has begun to leave, but no permanent member has confirmed its latest writes. So it keeps running: \
          try again when it can reach a member, or evict the members that are gone"
     )]
     Unconfirmed,

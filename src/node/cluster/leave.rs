@@ -87,8 +87,8 @@ async fn stop_when_confirmed(inner: &Runtime) -> Result<(), ClusterError> {
 /// The members that may confirm the last writes. An ephemeral one may end together with this node, so it does only if
 /// no other stays.
 fn heirs(replica: &Replica) -> Vec<NodeId> {
-    let (ephemeral, lasting): (Vec<_>, Vec<_>) = others(replica).partition(|id| replica.members().is_ephemeral(id));
-    if lasting.is_empty() { ephemeral } else { lasting }
+    let (ephemeral, permanent): (Vec<_>, Vec<_>) = others(replica).partition(|id| replica.members().is_ephemeral(id));
+    if permanent.is_empty() { ephemeral } else { permanent }
 }
 
 /// True if this node is a voter, and other members stay.
@@ -108,7 +108,7 @@ fn check_handover(replica: &Replica) -> Result<(), ClusterError> {
     if is_cut_off || !replica.membership().has_caught_up() {
         return Err(ClusterError::CutOff);
     }
-    if is_vote_needed(replica) && others(replica).all(|id| replica.membership().standing(&id).abstains) {
+    if is_vote_needed(replica) && others(replica).all(|id| replica.membership().attributes(&id).abstains) {
         return Err(ClusterError::NoSuccessor);
     }
     let down = names_of(replica, others(replica).filter(|id| !is_alive(replica, id) && is_voter(replica, id)));

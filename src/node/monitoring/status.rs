@@ -43,7 +43,7 @@ impl Cluster {
                 is_self,
                 addresses: member.addresses.clone(),
                 api: member.api.clone(),
-                behind_nat: replica.membership().standing(id).is_behind_nat(),
+                behind_nat: replica.membership().attributes(id).is_behind_nat(),
                 has_of_us: has,
                 lacks_of_us: due.saturating_sub(has),
             }

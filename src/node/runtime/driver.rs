@@ -24,9 +24,9 @@ use super::signatures;
 use super::supervisor::{Ends, close_when_broken};
 use crate::net;
 use crate::runtime::archive::{Archiver, HistoryThread, Request};
+use crate::runtime::attributes::relays;
 use crate::runtime::handle::Runtime;
 use crate::runtime::names::name_of;
-use crate::runtime::standing::relays;
 use crate::store::{DataDir, Log, Store};
 
 /// The node refuses writes if the free disk space falls below this size. The store needs this space to finish its work.

@@ -4,6 +4,7 @@
 //! Start with `handle`.
 
 pub(crate) mod archive;
+pub(crate) mod attributes;
 mod bottleneck;
 pub(crate) mod chaos;
 pub mod deadline;
@@ -26,7 +27,6 @@ pub mod settings;
 pub(crate) mod shared;
 mod signatures;
 pub(crate) mod sources;
-pub(crate) mod standing;
 pub(crate) mod stop;
 pub mod supervisor;
 pub(crate) mod watchdog;

@@ -16,7 +16,7 @@ async fn names(http: &Http, path: &str, field: &str) -> Vec<String> {
 
 #[tokio::test]
 #[ignore = "slow: waits for the expiry"]
-async fn an_ephemeral_host_leaves_nothing_behind_and_a_lasting_one_keeps_its_drain() {
+async fn an_ephemeral_host_leaves_nothing_behind_and_a_permanent_one_keeps_its_drain() {
     let mut cluster = Cluster::start(1).await;
     for kind in ["--ephemeral", "--vote=off"] {
         cluster.launch(cluster.next("sled").with(kind).with("--expire-after=5s").with("--host-report=on")).await;
@@ -134,7 +134,7 @@ async fn a_new_host_with_the_name_of_an_ephemeral_one_has_only_what_it_registers
 
 #[tokio::test]
 #[ignore = "slow: waits for a confirmation in vain"]
-async fn a_host_leaves_only_when_a_lasting_member_has_its_writes() {
+async fn a_host_leaves_only_when_a_permanent_member_has_its_writes() {
     let mut cluster = Cluster::start(1).await;
     for _ in 0..2 {
         cluster.launch(cluster.next("sled").with("--ephemeral")).await;
@@ -145,7 +145,7 @@ async fn a_host_leaves_only_when_a_lasting_member_has_its_writes() {
     cluster[2].http.shows("/v1/docs/notes/last", |_| true).await;
     let leave = async || cluster[1].cli(&["members", "leave", "--yes"]).await;
     let refused = leave().await;
-    assert!(refused.failed(7).contains("no lasting member"), "{refused:?}");
+    assert!(refused.failed(7).contains("no permanent member"), "{refused:?}");
 
     cluster.heal().await;
     eventually("the departure", leave, |ended| ended.code == Some(0)).await;

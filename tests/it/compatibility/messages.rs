@@ -12,8 +12,8 @@ use folkmoot_core::engine::iblt;
 use folkmoot_core::engine::keys::{Ed25519, Keys};
 use folkmoot_core::engine::message::chunk::{CellName, ChunkWriter};
 use folkmoot_core::engine::message::{
-    AskedClock, Beat, ClockEntry, ClockReport, Compared, Digests, Founding, Goal, Hello, HostMetrics, Message, Mode,
-    Overview, Piece, Pulse, Refusal, Round, Standing, Timestamps,
+    AskedClock, Beat, ClockEntry, ClockReport, Compared, Digests, Founding, Goal, Hello, HostMetrics, MemberAttributes,
+    Message, Mode, Overview, Piece, Pulse, Refusal, Round, Timestamps,
 };
 use folkmoot_core::engine::paxos::{BallotMessage, DurabilityEvidence, Freed, StoreId};
 use serde_json::json;
@@ -167,7 +167,7 @@ fn samples() -> Vec<Message<'static>> {
             voters: 7,
             has_data: true,
             times: Timestamps::default(),
-            standing: Standing::default(),
+            attributes: MemberAttributes::default(),
             pulse: Pulse { beat: Beat::Answer, cannot_write: true, votes: 300 },
         },
         Message::Overview(Overview { unwritable: [replica.node].into(), ..Overview::default() }),
@@ -180,7 +180,7 @@ fn samples() -> Vec<Message<'static>> {
             voters: 7,
             has_data: true,
             times: Timestamps { sent_ms: 900, echo_ms: 4 },
-            standing: Standing { abstains: true, ..Standing::default() },
+            attributes: MemberAttributes { abstains: true, ..MemberAttributes::default() },
             pulse: Pulse { beat: Beat::Steady, cannot_write: false, votes: 0 },
         },
     ];

@@ -13,7 +13,7 @@ use super::{Consensus, Context};
 use crate::clock::NodeId;
 use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
-use crate::engine::message::{Reachability, Standing};
+use crate::engine::message::{MemberAttributes, Reachability};
 use crate::engine::paxos::{Voter, Voters};
 
 /// Neither an absent voter nor a NAT shrinks the set below this size. A smaller set survives no failure.
@@ -69,7 +69,7 @@ impl Selection<'_> {
     fn replaced_voter(&self, voter: &Voter, candidates: &[Voter]) -> Option<Vec<Voter>> {
         let (member, mut set) = (self.cx.members.get(&voter.node)?, without(self.voters, voter));
         let has_new_store = member.acceptor.is_some_and(|store| store != voter.store);
-        if member.left || self.standing(voter).abstains || has_new_store && self.cx.members.is_barred(&voter.node) {
+        if member.left || self.attributes(voter).abstains || has_new_store && self.cx.members.is_barred(&voter.node) {
             // Add the replacement in the same change. A smaller set may not survive the next failure.
             set.extend(self.best(candidates, &set));
         } else {
@@ -122,8 +122,8 @@ impl Selection<'_> {
             Some(Voter { node, store }).filter(|voter| !is_voter && self.is_ready(&node) && self.can_answer(voter))
         };
         let stands = |voter: &Voter| {
-            let standing = self.standing(voter);
-            !standing.abstains && standing.reachability != Reachability::Unknown
+            let attributes = self.attributes(voter);
+            !attributes.abstains && attributes.reachability != Reachability::Unknown
         };
         self.cx
             .members
@@ -143,14 +143,14 @@ impl Selection<'_> {
             set.push(self.best(candidates, &set)?);
         }
         // One member behind NAT can break a tie. Two would add nothing, because they depend on the same relay.
-        let behind_nat = set[self.voters.set.len()..].iter().filter(|new| self.standing(new).is_behind_nat()).count();
+        let behind_nat = set[self.voters.set.len()..].iter().filter(|new| self.attributes(new).is_behind_nat()).count();
         (behind_nat == 0 || behind_nat == 1 && size == VOTERS_MIN).then_some(set)
     }
 
     /// The set in which a better member replaces a voter, or which drops needless voters behind NAT. This is not
     /// urgent, so it waits until all voters answer.
     fn better_voters(&self, candidates: &[Voter]) -> Option<Vec<Voter>> {
-        let is_known = |voter: &Voter| self.standing(voter).reachability != Reachability::Unknown;
+        let is_known = |voter: &Voter| self.attributes(voter).reachability != Reachability::Unknown;
         if !self.voters.set.iter().all(|voter| self.can_answer(voter) && is_known(voter)) {
             return None;
         }
@@ -167,28 +167,28 @@ impl Selection<'_> {
     /// The candidate that should join `set`.
     fn best(&self, candidates: &[Voter], set: &[Voter]) -> Option<Voter> {
         let best = candidates.iter().filter(|new| !set.contains(new)).min_by_key(|new| self.rank(new, set))?;
-        (!self.standing(best).is_behind_nat() || self.reachable(set).len() < VOTERS_MIN).then_some(*best)
+        (!self.attributes(best).is_behind_nat() || self.reachable(set).len() < VOTERS_MIN).then_some(*best)
     }
 
     /// How well a voter suits beside the `others`. Lower is better.
     fn rank(&self, voter: &Voter, others: &[Voter]) -> (bool, usize) {
         let region = |voter: &Voter| self.cx.members.get(&voter.node).map(|member| &member.region);
         let near = others.iter().filter(|other| region(other) == region(voter)).count();
-        (self.standing(voter).is_behind_nat(), if self.cx.planted(Mutant::RegionsIgnored) { 0 } else { near })
+        (self.attributes(voter).is_behind_nat(), if self.cx.planted(Mutant::RegionsIgnored) { 0 } else { near })
     }
 
     fn reachable(&self, set: &[Voter]) -> Vec<Voter> {
-        set.iter().filter(|voter| !self.standing(voter).is_behind_nat()).copied().collect()
+        set.iter().filter(|voter| !self.attributes(voter).is_behind_nat()).copied().collect()
     }
 
-    fn standing(&self, voter: &Voter) -> Standing {
-        let of_peer = || self.cx.peers.get(&voter.node).map(|peer| peer.standing).unwrap_or_default();
-        let mut standing = if voter.node == self.consensus.id.node { self.cx.standing } else { of_peer() };
-        standing.abstains &= !self.cx.planted(Mutant::AbstainerVotes);
+    fn attributes(&self, voter: &Voter) -> MemberAttributes {
+        let of_peer = || self.cx.peers.get(&voter.node).map(|peer| peer.attributes).unwrap_or_default();
+        let mut attributes = if voter.node == self.consensus.id.node { self.cx.attributes } else { of_peer() };
+        attributes.abstains &= !self.cx.planted(Mutant::AbstainerVotes);
         if self.cx.planted(Mutant::NatIgnored) {
-            standing.reachability = Reachability::Reachable;
+            attributes.reachability = Reachability::Reachable;
         }
-        standing
+        attributes
     }
 
     /// True if the node is alive and has the store of this voter.

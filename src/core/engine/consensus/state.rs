@@ -19,7 +19,7 @@ use crate::engine::io::{Event, Now};
 use crate::engine::members::Electorate;
 use crate::engine::members::member::Members;
 use crate::engine::members::peer::Peers;
-use crate::engine::message::{Overview, Standing};
+use crate::engine::message::{MemberAttributes, Overview};
 use crate::engine::paxos::lock::Watch;
 use crate::engine::paxos::{
     Acceptor, BallotMessage, Due, DurabilityEvidence, Freed, Promise, QuorumRequestId, QuorumResult, StoreId, Voter,
@@ -36,8 +36,8 @@ pub(in crate::engine) struct Context<'a> {
     pub members: &'a Members,
     pub state: &'a State,
     pub overview: &'a Overview,
-    /// The standing of this node.
-    pub standing: Standing,
+    /// The attributes of this node.
+    pub attributes: MemberAttributes,
 }
 
 impl Context<'_> {
@@ -209,7 +209,7 @@ impl Consensus {
         self.electorate().place(node)
     }
 
-    /// The voters, and this node's standing among them.
+    /// The voters, and this node's attributes among them.
     pub(in crate::engine) fn electorate(&self) -> Electorate<'_> {
         Electorate {
             node: &self.id.node,

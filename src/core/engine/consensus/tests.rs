@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::engine::incident::Incident;
 use crate::engine::io::Event;
-use crate::engine::message::Standing;
+use crate::engine::message::MemberAttributes;
 use crate::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Waiter};
 use crate::engine::paxos::samples::{acquire, queue, waiter};
 use crate::engine::paxos::{
@@ -178,9 +178,9 @@ fn the_voters_grow_although_the_lowest_member_has_no_link_to_the_candidates() {
     by_id.sort_by_key(|node| world.id(*node));
     let (lowest, candidates) = (by_id[0], &by_id[4..]);
     let abstain = |world: &mut TestCluster, nodes: &[usize], abstains| {
-        nodes
-            .iter()
-            .for_each(|node| world.nodes[*node].replica.set_standing(Standing { abstains, ..Standing::ORDINARY }));
+        nodes.iter().for_each(|node| {
+            world.nodes[*node].replica.set_attributes(MemberAttributes { abstains, ..MemberAttributes::ORDINARY })
+        });
         world.settle();
     };
     abstain(&mut world, &[lowest, candidates[0], candidates[1]], true);

@@ -63,8 +63,9 @@ impl<'a> MembershipView<'a> {
 
 /// Takes a flag for each node, which is true if the node is ephemeral.
 fn disks(nodes: impl Iterator<Item = bool>) -> usize {
-    let (lasting, any_ephemeral) = nodes.fold((0, false), |(lasting, any), it| (lasting + usize::from(!it), any || it));
-    lasting + usize::from(any_ephemeral)
+    let (permanent, any_ephemeral) =
+        nodes.fold((0, false), |(permanent, any), it| (permanent + usize::from(!it), any || it));
+    permanent + usize::from(any_ephemeral)
 }
 
 impl Membership {

@@ -212,10 +212,10 @@ impl Membership {
         let Some(link) = cx.peers.link_mut(&peer).filter(|link| link.established) else { return };
         let (digests, report) = (cx.state.digests(), link.next_report(cx.durable));
         let times = Timestamps { sent_ms: cx.now.mono_ms(), echo_ms: link.echo_ms };
-        let (has_data, standing, cannot_write) = (self.has_data(), self.standing, self.cannot_write);
+        let (has_data, attributes, cannot_write) = (self.has_data(), self.attributes, self.cannot_write);
         let pulse = Pulse { beat, cannot_write, votes: cx.electorate.durable_votes };
         link.probing.on_sent(beat, cx.now);
-        cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse });
+        cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, attributes, pulse });
         if beat == Beat::Steady || self.prober.home == Some(peer) {
             self.send_host_metrics(peer, cx);
         }

@@ -96,7 +96,7 @@ pub struct Members {
     /// The newest of these writes.
     latest_expiry: Option<(HybridTime, Dot)>,
     /// The time of the newest one about a member that is not ephemeral.
-    latest_lasting_expiry: Option<HybridTime>,
+    latest_permanent_expiry: Option<HybridTime>,
     departure_count: u64,
     pub(super) departures: Departures,
     pub(super) gate: Gate,
@@ -158,8 +158,8 @@ impl Members {
     }
 
     /// A member that has expired, and is not ephemeral, may know the writes up to this time.
-    pub fn latest_lasting_expiry(&self) -> Option<HybridTime> {
-        self.latest_lasting_expiry
+    pub fn latest_permanent_expiry(&self) -> Option<HybridTime> {
+        self.latest_permanent_expiry
     }
 
     /// Rises each time that this process learns of a departure.
@@ -171,15 +171,15 @@ impl Members {
         let entries = document.into_iter().flat_map(|it| it.cells_of(DEPARTURE)).flat_map(|cell| cell.valued());
         let Some(write) = entries.map(|entry| (entry.at, entry.dot)).max_by_key(|(at, _)| *at) else {
             if self.expired.remove(&node).is_some() {
-                let lasting = self.expired.iter().filter(|(node, _)| !self.is_ephemeral(node));
-                self.latest_lasting_expiry = lasting.map(|(_, (at, _))| *at).max();
+                let permanent = self.expired.iter().filter(|(node, _)| !self.is_ephemeral(node));
+                self.latest_permanent_expiry = permanent.map(|(_, (at, _))| *at).max();
                 self.latest_expiry = self.expired.values().copied().max_by_key(|(at, _)| *at);
             }
             return;
         };
         self.expired.insert(node, write);
         self.latest_expiry = self.latest_expiry.filter(|(at, _)| *at > write.0).or(Some(write));
-        self.latest_lasting_expiry = self.latest_lasting_expiry.max((!self.is_ephemeral(&node)).then_some(write.0));
+        self.latest_permanent_expiry = self.latest_permanent_expiry.max((!self.is_ephemeral(&node)).then_some(write.0));
     }
 
     /// True if this node is the leader, which means that it sees no live member with a lower id. Each side of a
@@ -213,7 +213,7 @@ impl Member {
         let number = |field: &str| view.fields.get(field).and_then(Json::as_u64).unwrap_or_default();
         let addresses = view.fields.get("addresses").and_then(Json::as_array);
         let addresses = addresses.into_iter().flatten().filter_map(|a| a.as_str().map(str::to_owned)).collect();
-        let after_ms = view.fields.get(EXPIRE_AFTER_MS).and_then(Json::as_u64).unwrap_or(Expiry::LASTING.after_ms);
+        let after_ms = view.fields.get(EXPIRE_AFTER_MS).and_then(Json::as_u64).unwrap_or(Expiry::PERMANENT.after_ms);
         let departure = [Departure::Resigned, Departure::Expired].into_iter().find(|it| it.name() == text(DEPARTURE));
         Self {
             name: text("name"),
@@ -257,7 +257,7 @@ impl<'a> MembershipView<'a> {
             fields.insert("region".into(), json!(self.config.region));
         }
         let Expiry { after_ms, is_ephemeral } = self.config.expiry;
-        fields.extend((after_ms != Expiry::LASTING.after_ms).then(|| (EXPIRE_AFTER_MS.into(), json!(after_ms))));
+        fields.extend((after_ms != Expiry::PERMANENT.after_ms).then(|| (EXPIRE_AFTER_MS.into(), json!(after_ms))));
         fields.extend(is_ephemeral.then(|| (EPHEMERAL.into(), json!(true))));
         fields.insert(gate::LEVEL.into(), json!(gate::own_level(self.config)));
         let opened = self.members().gate.opened;

@@ -17,7 +17,7 @@ use super::reach::Reach;
 use super::tree::Tree;
 use crate::clock::{Clock, ClusterId, NodeId};
 use crate::engine::keys::Identity;
-use crate::engine::message::{Founding, Message, Overview, Standing};
+use crate::engine::message::{Founding, MemberAttributes, Message, Overview};
 use crate::engine::outbox::Outbox;
 use crate::engine::paxos::{LeaseState, QuorumError};
 use crate::engine::state::State;
@@ -42,7 +42,7 @@ pub(in crate::engine) struct Membership {
     pub(super) overviews: Overviews,
     pub(super) reach: Reach,
     pub(super) freshness: Freshness,
-    pub(super) standing: Standing,
+    pub(super) attributes: MemberAttributes,
     /// True while this node refuses writes.
     pub(super) cannot_write: bool,
     pub(super) prober: Prober,
@@ -107,7 +107,7 @@ impl Membership {
             overviews: Overviews::default(),
             reach: Reach::default(),
             freshness: Freshness::new(now),
-            standing: Standing::ORDINARY,
+            attributes: MemberAttributes::ORDINARY,
             cannot_write: false,
             prober: Prober::default(),
             hosts: Hosts::default(),

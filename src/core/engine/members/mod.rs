@@ -15,7 +15,7 @@
 //! | [`freshness`] | the time up to which this node has the writes of its peers |
 //! | `at_work` | whether the silence of a node means that nothing has changed |
 //! | `copies` | the number of disks that have a write |
-//! | [`standing`] | whether others can dial a node, and whether it may vote |
+//! | [`attributes`] | whether others can dial a node, and whether it may vote |
 //! | [`probes`], [`detector`] | which links get a heartbeat; failure detection |
 //! | [`host_metrics`] | the measurements of hosts, which are no documents |
 //! | [`eviction`] | removal of a lost member, by a quorum |
@@ -24,6 +24,7 @@
 //! | [`fence`] | replicas whose writes a quorum has stopped |
 
 mod at_work;
+pub mod attributes;
 mod copies;
 pub mod departed;
 pub mod detector;
@@ -49,7 +50,6 @@ pub mod probes;
 #[cfg(test)]
 mod quiet_tests;
 mod reach;
-pub mod standing;
 #[cfg(test)]
 mod tests;
 mod topology;

@@ -10,7 +10,7 @@ use super::probes::{PROBE_MS, Probing};
 use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::engine::io::LinkId;
 use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
-use crate::engine::message::{Founding, Message, Overview, PROTOCOL, Standing};
+use crate::engine::message::{Founding, MemberAttributes, Message, Overview, PROTOCOL};
 use crate::engine::outbox::Outbox;
 use crate::engine::paxos::{DurabilityEvidence, StoreId};
 use crate::engine::wire::messages::Wire;
@@ -142,8 +142,8 @@ pub struct Peer {
     pub store: Option<StoreId>,
     /// The version of the voters in the peer's last heartbeat. See `Consensus::version_to_report`.
     pub voters: u64,
-    /// The standing in the peer's last heartbeat.
-    pub standing: Standing,
+    /// The attributes in the peer's last heartbeat.
+    pub attributes: MemberAttributes,
     /// True if the peer refuses writes, according to its last heartbeat.
     pub cannot_write: bool,
     /// True if an [`inquiry`](super::inquiry) has found its gate closed, and no link was established since.
@@ -174,7 +174,7 @@ impl Peer {
             replica: None,
             store: None,
             voters: 0,
-            standing: Standing::default(),
+            attributes: MemberAttributes::default(),
             cannot_write: false,
             has_closed_gate: false,
             reported_own: (0, 0),

@@ -24,7 +24,7 @@ use super::membership::Context;
 use super::peer::{Link, Peer};
 use crate::clock::{Clock, NodeId};
 use crate::engine::limits::HEARTBEAT_MS;
-use crate::engine::message::{Beat, Message, Pulse, Standing};
+use crate::engine::message::{Beat, MemberAttributes, Message, Pulse};
 use crate::engine::paxos::Voters;
 use crate::engine::{Liveness, Mutant, Now, Output};
 
@@ -138,7 +138,7 @@ pub(super) struct Prober {
     /// The voter that gets the metrics of this host. `None` if this node is a voter, or reaches none.
     pub home: Option<NodeId>,
     /// The state that this node last sent to all its peers.
-    announced: Option<(u64, bool, Standing, bool)>,
+    announced: Option<(u64, bool, MemberAttributes, bool)>,
     /// The last time at which this process stalled, in ms.
     stalled_ms: u64,
 }
@@ -187,7 +187,7 @@ impl Membership {
     pub fn due_heartbeats(&mut self, voters: u64, cx: &mut Context<'_>) -> Vec<NodeId> {
         let now_ms = cx.now.mono_ms();
         // The voters choose the next voters by these facts, so a change must not wait for its turn.
-        let facts = Some((voters, self.has_data(), self.standing, self.cannot_write));
+        let facts = Some((voters, self.has_data(), self.attributes, self.cannot_write));
         let has_news = std::mem::replace(&mut self.prober.announced, facts) != facts;
         let usual_ms = self.prober.usual_ms();
         let is_sweep = self.take_sweep(now_ms);

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::eviction::NotLost;
 use crate::clock::HybridTime;
 use crate::document::Write;
-use crate::engine::message::Standing;
+use crate::engine::message::MemberAttributes;
 use crate::engine::paxos::lock::RequestId;
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{Expiry, Input, Limits, Liveness};
@@ -53,8 +53,8 @@ fn a_new_voter_is_alive_while_its_links_open_and_down_if_they_never_do() {
     let voters = |world: &TestCluster| world.replica(0).ballots().voters().unwrap().nodes();
     let (before, ids) = (voters(&world), Vec::from_iter((0..NODES).map(|node| world.id(node))));
     let voter = (0..NODES).find(|node| before.contains(&ids[*node])).unwrap();
-    let abstaining = Standing { abstains: true, ..Standing::ORDINARY };
-    world.nodes[voter].replica.set_standing(abstaining);
+    let abstaining = MemberAttributes { abstains: true, ..MemberAttributes::ORDINARY };
+    world.nodes[voter].replica.set_attributes(abstaining);
     let mut run_without_dialling = |ms: u64| {
         for _ in 0..ms / 100 {
             (0..NODES).for_each(|node| world.sync(node));

@@ -52,17 +52,18 @@ pub enum Reachability {
     BehindNat,
 }
 
-/// Tells how well a node suits as a voter, or as a relay.
+/// What a member says about itself. It tells how well the node suits as a voter, or as a relay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct MemberAttributes {
     /// Whether other members can dial the node.
     pub reachability: Reachability,
     /// True if the operator keeps the node from voting.
     pub abstains: bool,
 }
 
-impl Standing {
-    /// The standing of a new replica, until [`Replica::set_standing`](crate::engine::Replica::set_standing) is called.
+impl MemberAttributes {
+    /// The attributes of a new replica, until [`Replica::set_attributes`](crate::engine::Replica::set_attributes) is
+    /// called.
     pub const ORDINARY: Self = Self { reachability: Reachability::Reachable, abstains: false };
 
     /// True if at least one peer cannot dial the node.
@@ -79,7 +80,7 @@ impl Standing {
             0 => Reachability::Reachable,
             1 => Reachability::Unknown,
             2 => Reachability::BehindNat,
-            _ => return Err(DecodeError::Bounds("the standing of a node")),
+            _ => return Err(DecodeError::Bounds("the attributes of a node")),
         };
         Ok(Self { reachability, abstains: byte & 1 == 1 })
     }

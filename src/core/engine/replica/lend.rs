@@ -91,7 +91,7 @@ macro_rules! lend {
             members: $r.membership.members(),
             state: &$r.state,
             overview: $r.membership.overview(),
-            standing: $r.membership.own_standing(),
+            attributes: $r.membership.own_attributes(),
         }
     };
     (conflicts, $r:ident, $now:expr) => {

@@ -12,7 +12,7 @@ use crate::engine::members::MembershipView;
 use crate::engine::members::fence::Fences;
 use crate::engine::members::member::Members;
 use crate::engine::members::peer::Peers;
-use crate::engine::message::{Beat, Message, Round, Standing};
+use crate::engine::message::{Beat, MemberAttributes, Message, Round};
 use crate::engine::partition::Cuts;
 use crate::engine::sync::Synchronizer;
 use crate::engine::sync::asked::check_own_replica;
@@ -66,9 +66,9 @@ impl Replica {
         self.membership.has_data() && self.salvaged.is_waiting(&self.state)
     }
 
-    /// Sets the standing that the next heartbeats carry.
-    pub fn set_standing(&mut self, standing: Standing) {
-        self.membership.set_standing(standing);
+    /// Sets the attributes that the next heartbeats carry.
+    pub fn set_attributes(&mut self, attributes: MemberAttributes) {
+        self.membership.set_attributes(attributes);
     }
 
     /// Says hello on all links. If a peer has refused this node, the hello makes it decide again.
@@ -197,10 +197,10 @@ impl Replica {
                 }
             }
             Message::Report(report) => self.on_report(peer, &report, now),
-            Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse } => {
+            Message::Heartbeat { digests, report, voters, has_data, times, attributes, pulse } => {
                 let cx = &mut lend!(members, self, now);
                 let must_answer = self.membership.on_pulse(peer, pulse, times.echo_ms, cx);
-                self.membership.on_standing(peer, standing, &mut lend!(members, self, now));
+                self.membership.on_attributes(peer, attributes, &mut lend!(members, self, now));
                 let is_first = self.peers.get_mut(&peer).is_some_and(|it| it.on_heartbeat(voters, has_data, now));
                 self.on_report(peer, &report, now);
                 self.cuts.on_heard(peer, is_first, &lend!(cuts, self, now));

@@ -38,11 +38,12 @@ impl Keys {
         });
         let others = live.map(|(id, member)| (*id, member.addresses.clone()));
         let hosts = [(self.node.id(), self.node.addresses())].into_iter().chain(others);
-        let mut hosts: Vec<_> = hosts.map(|(id, addresses)| (replica.membership().standing(&id), addresses)).collect();
+        let mut hosts: Vec<_> =
+            hosts.map(|(id, addresses)| (replica.membership().attributes(&id), addresses)).collect();
         // This node stays first. In a large cluster, it does not know whether the unlinked members can be dialled.
-        hosts[1..].sort_by_key(|(standing, _)| standing.reachability);
-        if hosts.iter().any(|(standing, _)| !standing.is_behind_nat()) {
-            hosts.retain(|(standing, _)| !standing.is_behind_nat());
+        hosts[1..].sort_by_key(|(attributes, _)| attributes.reachability);
+        if hosts.iter().any(|(attributes, _)| !attributes.is_behind_nat()) {
+            hosts.retain(|(attributes, _)| !attributes.is_behind_nat());
         }
         let addresses = choose_addresses(hosts.into_iter().map(|(_, addresses)| addresses).collect());
         if addresses.is_empty() {

@@ -106,7 +106,7 @@ impl Cleanup {
         let entries = || document.live_cells().flat_map(|cell| cell.valued());
         let knows = |clock: &Clock| entries().any(|entry| clock.covers(entry.dot));
         self.silent.values().any(|silent| matches!(silent, Silent::Away(clock) if knows(clock)))
-            || replica.members().latest_lasting_expiry().is_some_and(|at| entries().any(|entry| entry.at <= at))
+            || replica.members().latest_permanent_expiry().is_some_and(|at| entries().any(|entry| entry.at <= at))
     }
 
     /// Notes which members are silent. Returns true if the round must wait for one of them.

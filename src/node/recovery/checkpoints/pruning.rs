@@ -41,13 +41,13 @@ impl Writer {
     /// Deletes the files of departed members from a shared destination, once the retention rule would have deleted
     /// them. They may have the only copy of a lost host's last writes.
     pub(super) async fn delete_departed(&self, node: &DataNode, latest: &CheckpointView) -> Result<()> {
-        let lasting_ms = (self.keep.daily as u64 * DAY_MS).max(self.keep.hourly as u64 * HOUR_MS).max(DAY_MS);
+        let permanent_ms = (self.keep.daily as u64 * DAY_MS).max(self.keep.hourly as u64 * HOUR_MS).max(DAY_MS);
         let kept_ms: BTreeMap<String, u64> = {
             let replica = node.inner.replica.read();
             let is_due = !self.is_local && latest.quorum;
             let Some(cluster) = replica.cluster().filter(|_| is_due) else { return Ok(()) };
             let departed = replica.members().iter().filter(|(id, member)| member.left && **id != node.id());
-            let kept_ms = |is_ephemeral| if is_ephemeral { HOUR_MS } else { lasting_ms };
+            let kept_ms = |is_ephemeral| if is_ephemeral { HOUR_MS } else { permanent_ms };
             departed.map(|(id, member)| (new_series(cluster, *id), kept_ms(member.expiry.is_ephemeral))).collect()
         };
         if kept_ms.is_empty() {

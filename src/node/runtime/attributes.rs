@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::message::{Reachability, Standing};
+use folkmoot_core::engine::message::{MemberAttributes, Reachability};
 use folkmoot_core::engine::{Liveness, Replica};
 
 use crate::net::RelayRank;
@@ -24,8 +24,8 @@ pub(crate) async fn follow(node: Arc<Runtime>) {
             );
         }
         let _ = node.with_replica(|replica, _| {
-            let own = replica.membership().standing(&replica.id().node);
-            replica.set_standing(Standing { reachability, ..own });
+            let own = replica.membership().attributes(&replica.id().node);
+            replica.set_attributes(MemberAttributes { reachability, ..own });
             net.set_relays(relays(replica));
         });
         tokio::select! {
@@ -37,7 +37,7 @@ pub(crate) async fn follow(node: Arc<Runtime>) {
 
 /// The peers that this node may ask for circuits. A spare link does not count, because it will be closed.
 pub(crate) fn relays(replica: &Replica) -> BTreeMap<NodeId, RelayRank> {
-    let is_reachable = |node: &NodeId| replica.membership().standing(node).reachability == Reachability::Reachable;
+    let is_reachable = |node: &NodeId| replica.membership().attributes(node).reachability == Reachability::Reachable;
     if is_reachable(&replica.id().node) {
         return BTreeMap::new();
     }
