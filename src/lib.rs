@@ -114,7 +114,8 @@ pub mod document {
     pub use folkmoot_fleet::write::{DefinitionError, StorageTrouble};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{
-        Behind, DocumentWrite, IdempotencyError, IfMatch, ImportError, Listed, Missing, Read, Shown, WriteBody,
+        Behind, DocumentWrite, IdempotencyError, IfMatch, ImportError, Listed, Missing, Read, ResolvedDocument,
+        WriteBody,
     };
 }
 

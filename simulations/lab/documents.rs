@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_client::{Answer, Body, Client, Pages, Terms};
+use folkmoot_client::{Answer, Body, Client, Pages, RequestOptions};
 use folkmoot_contract::{Batch, BatchWrite, Indexed, Op, Verb};
 use folkmoot_core::document::{Address, Write};
 use reqwest::Method;
@@ -34,7 +34,7 @@ pub async fn send(
     writes: &[(Address, Write)],
     durability: &str,
 ) -> Result<Answer, folkmoot_client::Error> {
-    send_with(client, writes, durability, &Terms::default()).await
+    send_with(client, writes, durability, &RequestOptions::default()).await
 }
 
 /// Like [`send`], for example with a session token.
@@ -42,11 +42,11 @@ pub async fn send_with(
     client: &Client,
     writes: &[(Address, Write)],
     durability: &str,
-    terms: &Terms,
+    options: &RequestOptions,
 ) -> Result<Answer, folkmoot_client::Error> {
     let writes = writes.iter().cloned().map(request).collect();
     let body = Body::json(json!(Batch { writes: Indexed(writes) }));
-    client.send(Method::POST, &format!("/v1/batch?durability={durability}"), Some(body), terms).await
+    client.send(Method::POST, &format!("/v1/batch?durability={durability}"), Some(body), options).await
 }
 
 fn request((address, write): (Address, Write)) -> BatchWrite {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use folkmoot_client::{Client, Terms};
+use folkmoot_client::{Client, RequestOptions};
 use folkmoot_contract::{Document, ProblemKind, Sibling};
 use folkmoot_core::document::Address;
 use folkmoot_terminal::api::ApiArg;
@@ -54,11 +54,11 @@ pub fn line(name: &str, document: &Document) -> String {
 }
 
 pub async fn get(args: GetArgs, output: Output) -> Result<(), Error> {
-    let terms = Terms { clock: args.clock, ..Terms::default() };
+    let options = RequestOptions { clock: args.clock, ..RequestOptions::default() };
     let client = args.api.client()?;
     let document = match &args.at {
         Some(at) => client.history().get(&args.address, at).await?,
-        None => client.documents().get(&args.address, args.consistency, &terms).await?,
+        None => client.documents().get(&args.address, args.consistency, &options).await?,
     };
     if let Some(coverage) = &document.coverage {
         Warnings::new(output).say(coverage);

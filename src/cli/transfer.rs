@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use folkmoot_client::{Body, Client, Terms};
+use folkmoot_client::{Body, Client, RequestOptions};
 use folkmoot_contract::{CATCHING_UP, Document, Exported, Imported, KeptFields, NO_CLUSTER, RefusedDocument};
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::json;
@@ -288,7 +288,7 @@ async fn post(client: &Client, lines: &[(u64, Exported)]) -> Result<Imported, fo
     let body = Body::lines(texts.collect::<Vec<_>>().join("\n"));
     let mut tries = 1;
     loop {
-        match client.send(Method::POST, "/v1/import", Some(body.clone()), &Terms::default()).await {
+        match client.send(Method::POST, "/v1/import", Some(body.clone()), &RequestOptions::default()).await {
             Err(error) if tries < TRIES_MAX && (error.may_retry() || error.is_unknown()) => tries += 1,
             answer => return client.parse(&answer?),
         }

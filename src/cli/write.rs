@@ -1,7 +1,7 @@
 //! `put`, `patch`, `rm`, `incr`, `set`: each command sends one write and prints its receipt.
 
 use clap::{Args, Subcommand};
-use folkmoot_client::{Body, Client, Terms, WriteOptions};
+use folkmoot_client::{Body, Client, RequestOptions, WriteOptions};
 use folkmoot_contract::{Durability, Receipt};
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_terminal::api::ApiArg;
@@ -180,8 +180,9 @@ async fn edit(write: WriteArgs, edits: Vec<Edit>, upsert: bool, output: Output) 
 
 impl WriteArgs {
     fn open(self) -> Result<(Client, Address, WriteOptions), Error> {
-        let terms = Terms { clock: self.clock, if_match: self.if_match, idempotency_key: self.key.idempotency_key };
-        let options = WriteOptions { durability: self.durability, terms, ..WriteOptions::default() };
+        let request =
+            RequestOptions { clock: self.clock, if_match: self.if_match, idempotency_key: self.key.idempotency_key };
+        let options = WriteOptions { durability: self.durability, request, ..WriteOptions::default() };
         Ok((self.api.client()?, self.address, options))
     }
 }

@@ -8,7 +8,7 @@ use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use super::address::{Address, path, query};
-use super::{Body, Client, DocumentClient, Error, Terms};
+use super::{Body, Client, DocumentClient, Error, RequestOptions};
 
 /// The maximum number of documents in one page.
 const PAGE_LEN_MAX: u64 = 1_000;
@@ -27,7 +27,7 @@ pub struct WriteOptions {
     /// The token of the document's lock. It is used with the durability `quorum`.
     pub token: Option<u64>,
     /// The conditions of the write, and its idempotency key.
-    pub terms: Terms,
+    pub request: RequestOptions,
 }
 
 impl WriteOptions {
@@ -43,9 +43,14 @@ impl WriteOptions {
 
 impl DocumentClient<'_> {
     /// Reads a document with its ETag. `consistency` is `session`, `local` or `quorum`.
-    pub async fn get(self, address: &Address, consistency: Option<String>, terms: &Terms) -> Result<Document, Error> {
+    pub async fn get(
+        self,
+        address: &Address,
+        consistency: Option<String>,
+        options: &RequestOptions,
+    ) -> Result<Document, Error> {
         let query = query(&json!({ "consistency": consistency }));
-        let answer = self.0.send(Method::GET, &format!("{}{query}", path(address)), None, terms).await?;
+        let answer = self.0.send(Method::GET, &format!("{}{query}", path(address)), None, options).await?;
         Ok(Document { etag: answer.etag.clone(), ..self.0.parse(&answer)? })
     }
 
@@ -87,7 +92,7 @@ impl DocumentClient<'_> {
         body: Option<Body>,
         options: &WriteOptions,
     ) -> Result<Receipt, Error> {
-        let answer = self.0.send(method, &options.path(address), body, &options.terms).await?;
+        let answer = self.0.send(method, &options.path(address), body, &options.request).await?;
         Ok(Receipt { replayed: answer.replayed, ..self.0.parse(&answer)? })
     }
 }

@@ -5,7 +5,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::address::{Address, encode, path};
-use super::{Body, Error, HistoryClient, Terms};
+use super::{Body, Error, HistoryClient, RequestOptions};
 
 impl HistoryClient<'_> {
     /// Reads a document as it was at a time.
@@ -17,7 +17,7 @@ impl HistoryClient<'_> {
     pub async fn restore(self, request: &RestoreRequest) -> Result<RestoreReport, Error> {
         let mut body = Body::json(json!(request));
         body.wait = RestoreRequest::TIME_MAX;
-        self.0.parse(&self.0.send(Method::POST, "/v1/restore", Some(body), &Terms::default()).await?)
+        self.0.parse(&self.0.send(Method::POST, "/v1/restore", Some(body), &RequestOptions::default()).await?)
     }
 
     /// Returns up to `limit` versions of a document that are older than the time `before`, the newest first.

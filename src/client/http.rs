@@ -97,7 +97,7 @@ impl Body {
 
 /// A request's optional headers.
 #[derive(Debug, Clone, Default)]
-pub struct Terms {
+pub struct RequestOptions {
     /// The node waits until it has all writes up to this clock.
     pub clock: Option<String>,
     /// The node applies the write only if the document still has this ETag.
@@ -109,9 +109,9 @@ pub struct Terms {
 /// A successful answer.
 #[derive(Debug)]
 pub struct Answer {
-    /// Send it as [`Terms::clock`] to get an answer from another node that is at least as new.
+    /// Send it as [`RequestOptions::clock`] to get an answer from another node that is at least as new.
     pub clock: Option<String>,
-    /// The version of the document, for [`Terms::if_match`].
+    /// The version of the document, for [`RequestOptions::if_match`].
     pub etag: Option<String>,
     /// True if an earlier request with the same idempotency key made the write.
     pub replayed: bool,
@@ -130,8 +130,9 @@ impl Client {
         })
     }
 
-    /// Returns a client for one write and its repeats. It sends `key` with each request whose [`Terms`] have no key.
-    /// Use it for methods that take no [`Terms`], as in `client.with_idempotency_key(key).queues().push(…)`.
+    /// Returns a client for one write and its repeats. It sends `key` with each request whose [`RequestOptions`] have
+    /// no key. Use it for methods that take no [`RequestOptions`], as in
+    /// `client.with_idempotency_key(key).queues().push(…)`.
     pub fn with_idempotency_key(&self, key: impl Into<Option<IdempotencyKey>>) -> Self {
         Self { idempotency_key: key.into(), ..self.clone() }
     }
@@ -183,7 +184,7 @@ impl Client {
 
     /// Sends a GET request. `path` starts with a slash, and is percent-encoded.
     pub async fn get(&self, path: &str) -> Result<Answer, Error> {
-        self.send(Method::GET, path, None, &Terms::default()).await
+        self.send(Method::GET, path, None, &RequestOptions::default()).await
     }
 
     /// Sends a GET request, and parses the JSON answer as `T`.
@@ -209,24 +210,30 @@ impl Client {
                 return self.get(&format!("{path}{}", query(&request))).await;
             }
             let body = Some(request).filter(|request| !request.is_null()).map(Body::json);
-            self.send(method, path, body, &Terms::default()).await
+            self.send(method, path, body, &RequestOptions::default()).await
         })
     }
 
     /// Sends a POST request with a JSON body.
     pub async fn post(&self, path: &str, value: Value) -> Result<Answer, Error> {
-        self.send(Method::POST, path, Some(Body::json(value)), &Terms::default()).await
+        self.send(Method::POST, path, Some(Body::json(value)), &RequestOptions::default()).await
     }
 
     /// Sends a DELETE request.
     pub async fn delete(&self, path: &str) -> Result<Answer, Error> {
-        self.send(Method::DELETE, path, None, &Terms::default()).await
+        self.send(Method::DELETE, path, None, &RequestOptions::default()).await
     }
 
     /// Sends one request and reads the whole answer.
-    pub async fn send(&self, method: Method, path: &str, body: Option<Body>, terms: &Terms) -> Result<Answer, Error> {
+    pub async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Body>,
+        options: &RequestOptions,
+    ) -> Result<Answer, Error> {
         let reads = is_read(&method, path);
-        self.exchange(method, path, body, terms, None).await.map_err(|mut error| {
+        self.exchange(method, path, body, options, None).await.map_err(|mut error| {
             if let Error::NoAnswer { is_write, .. } = &mut error {
                 *is_write = !reads;
             }
@@ -242,10 +249,10 @@ impl Client {
         method: Method,
         path: &'a str,
         body: Option<Body>,
-        terms: &'a Terms,
+        options: &'a RequestOptions,
         number: Option<&'a str>,
     ) -> BoxFuture<'a, Result<Answer, Error>> {
-        self.send_and_read(method, path, body, terms, number).boxed()
+        self.send_and_read(method, path, body, options, number).boxed()
     }
 
     async fn send_and_read(
@@ -253,14 +260,14 @@ impl Client {
         method: Method,
         path: &str,
         body: Option<Body>,
-        terms: &Terms,
+        options: &RequestOptions,
         number: Option<&str>,
     ) -> Result<Answer, Error> {
         let mut request = self.request(method, path)?.timeout(ANSWER_TIMEOUT);
         if self.connection.is_remote() {
             request = request.header("accept-encoding", "gzip");
         }
-        if let Some(clock) = &terms.clock {
+        if let Some(clock) = &options.clock {
             request = request.header("folkmoot-clock", clock);
         }
         if let Some(number) = number {
@@ -269,10 +276,10 @@ impl Client {
         if let Some(id) = &self.wait_id {
             request = request.header("folkmoot-wait", id);
         }
-        if let Some(tag) = &terms.if_match {
+        if let Some(tag) = &options.if_match {
             request = request.header("if-match", tag);
         }
-        if let Some(key) = terms.idempotency_key.as_ref().or(self.idempotency_key.as_ref()) {
+        if let Some(key) = options.idempotency_key.as_ref().or(self.idempotency_key.as_ref()) {
             request = request.header("idempotency-key", key.as_str());
         }
         if let Some(Body { media, text, wait }) = body {

@@ -12,7 +12,7 @@
 //! #     pub use folkmoot_contract::base::edit as document;
 //! # }
 //! use folkmoot::Client;
-//! use folkmoot::client::{Terms, WriteOptions};
+//! use folkmoot::client::{RequestOptions, WriteOptions};
 //! use folkmoot::document::Edit;
 //!
 //! #[tokio::main]
@@ -23,7 +23,7 @@
 //!     let edits = vec![Edit::set("power_state", "running"), Edit::incr("restarts", 1)];
 //!     documents.edit(&vm, edits, &WriteOptions { upsert: true, ..WriteOptions::default() }).await?;
 //!
-//!     println!("{:?}", documents.get(&vm, None, &Terms::default()).await?.fields);
+//!     println!("{:?}", documents.get(&vm, None, &RequestOptions::default()).await?.fields);
 //!     Ok(())
 //! }
 //! ```
@@ -78,7 +78,7 @@ pub use folkmoot_contract::base::messages::Priority;
 pub use folkmoot_contract::boot_clock::boot_time;
 pub use folkmoot_contract::{Document, Event, ProblemKind};
 pub use holding::{Holding, Leased};
-pub use http::{API_DEFAULT, Answer, Body, Client, Terms};
+pub use http::{API_DEFAULT, Answer, Body, Client, RequestOptions};
 pub use inbox::Inbox;
 pub use locks::{LockOptions, LockRunError};
 #[doc(no_inline)]

@@ -10,8 +10,8 @@ use reqwest::Method;
 use tokio::sync::watch;
 
 use super::http::is_read;
-use super::retry::{Retry, Seen, locked};
-use super::{Answer, Body, Client, Error, SessionError, SessionOptions, Terms};
+use super::retry::{Retry, SessionClock, locked};
+use super::{Answer, Body, Client, Error, RequestOptions, SessionError, SessionOptions};
 
 /// After this time without an answer, the session checks that the node still runs.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -23,12 +23,12 @@ pub(super) struct Request {
     pub method: Method,
     pub path: String,
     pub body: Option<Body>,
-    pub terms: Terms,
+    pub options: RequestOptions,
 }
 
 impl Request {
     pub(super) fn get(path: String) -> Self {
-        Self { method: Method::GET, path, body: None, terms: Terms::default() }
+        Self { method: Method::GET, path, body: None, options: RequestOptions::default() }
     }
 }
 
@@ -38,7 +38,7 @@ pub(super) struct Nodes {
     pub clients: Vec<Client>,
     pub options: SessionOptions,
     /// The clock of the session's writes.
-    pub seen: Mutex<Seen>,
+    pub session_clock: Mutex<SessionClock>,
     pub is_closed: watch::Sender<bool>,
     current: AtomicUsize,
     /// For each node, the end of its last check, and whether it hung. All waiting requests share one check.
@@ -49,7 +49,7 @@ impl Nodes {
     pub(super) fn new(clients: Vec<Client>, options: SessionOptions) -> Self {
         let is_closed = watch::Sender::new(false);
         let checks = clients.iter().map(|_| tokio::sync::Mutex::default()).collect();
-        Self { clients, options, checks, seen: Mutex::default(), is_closed, current: AtomicUsize::new(0) }
+        Self { clients, options, checks, session_clock: Mutex::default(), is_closed, current: AtomicUsize::new(0) }
     }
 
     pub(super) fn current(&self) -> usize {
@@ -57,7 +57,7 @@ impl Nodes {
     }
 
     pub(super) fn clock(&self) -> Option<String> {
-        locked(&self.seen).clock.clone()
+        locked(&self.session_clock).clock.clone()
     }
 
     pub(super) fn retry(&self) -> Retry {
@@ -83,8 +83,8 @@ impl Nodes {
         clock: Option<String>,
         number: Option<&str>,
     ) -> Result<Answer, Error> {
-        let (client, terms) = (&self.clients[node], Terms { clock, ..request.terms.clone() });
-        let sent = client.exchange(request.method.clone(), &request.path, request.body.clone(), &terms, number);
+        let (client, options) = (&self.clients[node], RequestOptions { clock, ..request.options.clone() });
+        let sent = client.exchange(request.method.clone(), &request.path, request.body.clone(), &options, number);
         let cause = tokio::select! {
             biased;
             answer = sent => return answer,
@@ -106,7 +106,7 @@ impl Nodes {
                     SessionError::Unavailable(cause)
                 }
                 Err(error) if error.is_temporary() => error,
-                result => return result.inspect(|_| locked(&self.seen).succeeded(None)),
+                result => return result.inspect(|_| locked(&self.session_clock).succeeded(None)),
             };
             node = self.leave(node);
             if matches!(error, SessionError::OutcomeUnknown(_)) {
@@ -118,7 +118,7 @@ impl Nodes {
                 continue;
             }
             let is_any_behind = failures.iter().any(SessionError::is_behind);
-            if !(is_any_behind && locked(&self.seen).forgets_clock(self.options.failover_wait)) {
+            if !(is_any_behind && locked(&self.session_clock).forgets_clock(self.options.failover_wait)) {
                 let telling = failures.iter().position(SessionError::is_lasting).unwrap_or(failures.len() - 1);
                 return Err(failures.swap_remove(telling));
             }
@@ -220,7 +220,7 @@ mod tests {
         for (is_write, lost) in [(false, false), (false, true), (true, false), (true, true)] {
             is_lost.store(lost, Ordering::Relaxed);
             let (nodes, request) = (Arc::new(Nodes::new(clients.clone(), options)), Request::get("/x".to_owned()));
-            locked(&nodes.seen).succeeded(Some("new".to_owned()));
+            locked(&nodes.session_clock).succeeded(Some("new".to_owned()));
             let number: usize = match is_write {
                 true => Writes::start(nodes)
                     .add(Request { method: Method::PUT, ..request }, Priority::Normal)

@@ -16,7 +16,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::address::{query, segment};
-use super::{Body, Client, Error, Terms};
+use super::{Body, Client, Error, RequestOptions};
 
 /// Defines a client for each resource, with a method for each operation:
 ///
@@ -493,6 +493,6 @@ impl AuditClient<'_> {
     /// Imports the chain that another node has exported.
     pub async fn import(self, lines: String) -> Result<AuditImported, Error> {
         let body = Some(Body::lines(lines));
-        self.0.parse(&self.0.send(Method::POST, "/v1/audit/import", body, &Terms::default()).await?)
+        self.0.parse(&self.0.send(Method::POST, "/v1/audit/import", body, &RequestOptions::default()).await?)
     }
 }

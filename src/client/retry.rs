@@ -42,7 +42,11 @@ impl Retry {
     }
 
     /// Waits until the next attempt is due. Returns the error if waiting cannot help.
-    pub(super) async fn after(&mut self, error: SessionError, seen: &Mutex<Seen>) -> Result<(), SessionError> {
+    pub(super) async fn after(
+        &mut self,
+        error: SessionError,
+        session_clock: &Mutex<SessionClock>,
+    ) -> Result<(), SessionError> {
         if !error.is_temporary() {
             return Err(error);
         }
@@ -59,7 +63,7 @@ impl Retry {
             return Err(error);
         }
         let is_any_behind = error.is_behind() || round.iter().any(SessionError::is_behind);
-        if is_any_behind && locked(seen).forgets_clock(self.options.failover_wait) {
+        if is_any_behind && locked(session_clock).forgets_clock(self.options.failover_wait) {
             *self = Self::new(self.options, self.nodes);
         } else {
             self.pause(&error).await;
@@ -83,12 +87,12 @@ impl Retry {
 
 /// The clock of the data that a session has written or seen. A node without all that data answers `behind`.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct SessionClock {
     pub clock: Option<String>,
     behind_since: Option<Instant>,
 }
 
-impl Seen {
+impl SessionClock {
     pub(super) fn succeeded(&mut self, clock: Option<String>) {
         *self = Self { clock: clock.or(self.clock.take()), behind_since: None };
     }

@@ -18,7 +18,7 @@ use super::nodes::{Nodes, Request};
 use super::subscription::{changes, events};
 use super::writes::Writes;
 use super::{
-    Answer, Backoff, Body, Change, Client, Pending, Priority, SessionError, Subscription, Terms, WriteOptions,
+    Answer, Backoff, Body, Change, Client, Pending, Priority, RequestOptions, SessionError, Subscription, WriteOptions,
 };
 
 /// The first and the longest pause between two looks at a task.
@@ -153,7 +153,7 @@ impl Session {
                 Ok(task) if task.state.is_finished() => return Ok(task),
                 Ok(_) => tokio::time::sleep(pause).await,
                 Err(error) if *self.nodes.is_closed.borrow() => return Err(error),
-                Err(error) => retry.after(error, &self.nodes.seen).await?,
+                Err(error) => retry.after(error, &self.nodes.session_clock).await?,
             }
             pause = pause.mul_f64(1.5).min(LOOK_MAX);
         }
@@ -177,7 +177,7 @@ impl Session {
 
     /// Sends any request of the HTTP API now. It is not queued, and is applied at most once.
     pub async fn request(&self, method: Method, path: &str, body: Option<Body>) -> Result<Answer, SessionError> {
-        self.nodes.ask(&Request { method, path: path.to_owned(), body, terms: Terms::default() }).await
+        self.nodes.ask(&Request { method, path: path.to_owned(), body, options: RequestOptions::default() }).await
     }
 
     /// Queues any request that takes an idempotency key, such as `POST /v1/batch`.
@@ -191,7 +191,8 @@ impl Session {
         path: &str,
         body: Option<Body>,
     ) -> Result<Pending<T>, SessionError> {
-        self.writes.add(Request { method, path: path.to_owned(), body, terms: Terms::default() }, self.priority)
+        self.writes
+            .add(Request { method, path: path.to_owned(), body, options: RequestOptions::default() }, self.priority)
     }
 
     /// The number of writes that have no result yet.
@@ -218,7 +219,7 @@ impl Session {
         options: &WriteOptions,
     ) -> Result<Pending<Receipt>, SessionError> {
         self.writes
-            .add(Request { method, path: options.path(address), body, terms: options.terms.clone() }, self.priority)
+            .add(Request { method, path: options.path(address), body, options: options.request.clone() }, self.priority)
     }
 }
 

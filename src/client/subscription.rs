@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::connection::CONNECT_TIMEOUT;
 use super::nodes::Nodes;
 use super::resync::Held;
-use super::retry::{Retry, Seen, locked};
+use super::retry::{Retry, SessionClock, locked};
 use super::socket::Socket;
 use super::{Error, SessionError};
 
@@ -64,9 +64,9 @@ fn translate(held: &mut Held, frame: Value) -> Result<Vec<Event>, SessionError> 
 }
 
 pub(super) fn events(nodes: Arc<Nodes>, subscribe: Subscribe) -> Subscription<Value> {
-    let (node, retry, seen) = (nodes.current(), nodes.retry(), Mutex::<Seen>::default());
-    locked(&seen).succeeded(subscribe.clock.clone().or_else(|| nodes.clock()));
-    let mut reader = Reader { nodes: nodes.clone(), subscribe, node, retry, seen, socket: None };
+    let (node, retry, session_clock) = (nodes.current(), nodes.retry(), Mutex::<SessionClock>::default());
+    locked(&session_clock).succeeded(subscribe.clock.clone().or_else(|| nodes.clock()));
+    let mut reader = Reader { nodes: nodes.clone(), subscribe, node, retry, session_clock, socket: None };
     let events = async_stream::try_stream! {
         loop {
             yield reader.next().await?;
@@ -80,7 +80,7 @@ struct Reader {
     subscribe: Subscribe,
     node: usize,
     retry: Retry,
-    seen: Mutex<Seen>,
+    session_clock: Mutex<SessionClock>,
     socket: Option<Socket>,
 }
 
@@ -100,26 +100,26 @@ impl Reader {
                 self.retry.pause(&error).await;
             } else {
                 self.node = (self.node + 1) % self.nodes.clients.len();
-                self.retry.after(error, &self.seen).await?;
+                self.retry.after(error, &self.session_clock).await?;
             }
         }
     }
 
     async fn next_of_connection(&mut self) -> Result<Value, Error> {
-        let seen = self.seen.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let session_clock = self.session_clock.get_mut().unwrap_or_else(PoisonError::into_inner);
         let socket = match &mut self.socket {
             Some(socket) => socket,
             none => {
-                let subscribe = Subscribe { clock: seen.clock.clone(), ..self.subscribe.clone() };
+                let subscribe = Subscribe { clock: session_clock.clock.clone(), ..self.subscribe.clone() };
                 let client = &self.nodes.clients[self.node];
                 let socket = Socket::open(client, subscribe, CONNECT_TIMEOUT, self.nodes.options.timeout).await?;
-                seen.succeeded(None);
+                session_clock.succeeded(None);
                 none.insert(socket)
             }
         };
         let frame = socket.next().await?;
         self.subscribe.since = frame["position"].as_str().map(str::to_owned);
-        seen.succeeded(frame["clock"].as_str().map(str::to_owned));
+        session_clock.succeeded(frame["clock"].as_str().map(str::to_owned));
         Ok(frame)
     }
 }

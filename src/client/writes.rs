@@ -106,7 +106,7 @@ impl Sender {
             true => SessionError::OutcomeUnknown("the session was closed".to_owned()),
             false => SessionError::Unavailable("the session was closed before it sent this write".to_owned()),
         })??;
-        locked(&nodes.seen).succeeded(answer.clock.clone());
+        locked(&nodes.session_clock).succeeded(answer.clock.clone());
         Ok(answer)
     }
 
@@ -130,7 +130,7 @@ impl Sender {
                 }
             } else {
                 node = self.nodes.leave(node);
-                retry.after(error, &self.nodes.seen).await?;
+                retry.after(error, &self.nodes.session_clock).await?;
             }
         }
     }

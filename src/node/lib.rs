@@ -59,7 +59,7 @@ pub use data::find::{FindError, Found, Nearest, Paging, Query, VectorError};
 pub use data::idempotency::{IdempotencyError, IdempotencyKey, KeyRetention};
 pub use data::import::ImportError;
 pub use data::past::{History, Moment, ParseMomentError, PastChange, PastError, PastPage};
-pub use data::read::{Behind, Listed, Read, Shown};
+pub use data::read::{Behind, Listed, Read, ResolvedDocument};
 pub use data::schemas::Schemas;
 pub use data::watch::{Change, ConflictNote, Position, WatchError, WatchEvent};
 pub use data::write::decision::{DecideError, Decided, Decision, Take};

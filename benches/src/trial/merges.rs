@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_client::{Body, Client, Terms};
+use folkmoot_client::{Body, Client, RequestOptions};
 use folkmoot_sim::rng::Rng;
 use folkmoot_terminal::exit::Error;
 use reqwest::Method;
@@ -33,7 +33,7 @@ struct Side {
     planned: Vec<(usize, i64)>,
     writers: BTreeSet<usize>,
     value: i64,
-    terms: Terms,
+    options: RequestOptions,
 }
 
 pub async fn declare(client: &Client) -> Result<(), Error> {
@@ -60,12 +60,12 @@ pub fn plan(round: usize, fault: &Fault) -> Vec<Merge> {
 impl Merge {
     /// Writes the base, unless an earlier call did. Fails until both sides have it.
     pub async fn prepare(&mut self, fleet: &Fleet) -> Result<(), Error> {
-        if self.sides[0].terms.clock.is_none() {
-            let clock = put(&fleet.clients[self.author], self.id, self.base, &Terms::default()).await?;
-            self.sides.iter_mut().for_each(|side| side.terms.clock.clone_from(&clock));
+        if self.sides[0].options.clock.is_none() {
+            let clock = put(&fleet.clients[self.author], self.id, self.base, &RequestOptions::default()).await?;
+            self.sides.iter_mut().for_each(|side| side.options.clock.clone_from(&clock));
         }
         for side in &self.sides {
-            fleet.clients[side.planned[0].0].send(Method::GET, &path(self.id), None, &side.terms).await?;
+            fleet.clients[side.planned[0].0].send(Method::GET, &path(self.id), None, &side.options).await?;
         }
         Ok(())
     }
@@ -74,9 +74,9 @@ impl Merge {
     pub async fn diverge(&mut self, fleet: &Fleet) -> Result<(), Error> {
         for side in &mut self.sides {
             for (host, amount) in &side.planned {
-                match put(&fleet.clients[*host], self.id, side.value - amount, &side.terms).await {
+                match put(&fleet.clients[*host], self.id, side.value - amount, &side.options).await {
                     Ok(clock) => {
-                        (side.value, side.terms.clock) = (side.value - amount, clock);
+                        (side.value, side.options.clock) = (side.value - amount, clock);
                         side.writers.insert(*host);
                     }
                     Err(error) if error.may_retry() => {}
@@ -120,8 +120,13 @@ pub async fn check(merges: &[Merge], fleet: &Fleet, host: usize) -> Result<usize
     Ok(merges.len())
 }
 
-async fn put(client: &Client, id: usize, value: i64, terms: &Terms) -> Result<Option<String>, folkmoot_client::Error> {
-    Ok(client.send(Method::PUT, &path(id), Some(Body::json(json!({ "left": value }))), terms).await?.clock)
+async fn put(
+    client: &Client,
+    id: usize,
+    value: i64,
+    options: &RequestOptions,
+) -> Result<Option<String>, folkmoot_client::Error> {
+    Ok(client.send(Method::PUT, &path(id), Some(Body::json(json!({ "left": value }))), options).await?.clock)
 }
 
 fn path(id: usize) -> String {

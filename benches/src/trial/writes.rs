@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use folkmoot_client::Terms;
+use folkmoot_client::RequestOptions;
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_lab::documents;
 use folkmoot_terminal::exit::Error;
@@ -63,8 +63,8 @@ impl Writes {
         let taken = batch.len();
         let count = Write::Upsert(vec![Edit::Incr { field: "count".to_owned(), by: 1 }]);
         batch.push((documents::address(&format!("batches/{}", name(host))), count));
-        let terms = Terms { clock: clock.clone(), ..Terms::default() };
-        match documents::send_with(&fleet.clients[host], &batch, durability, &terms).await {
+        let options = RequestOptions { clock: clock.clone(), ..RequestOptions::default() };
+        match documents::send_with(&fleet.clients[host], &batch, durability, &options).await {
             Ok(answer) => {
                 *clock = answer.clock;
                 journal.count("trace: acknowledged writes", taken);

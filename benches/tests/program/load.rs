@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Stdio;
 
-use folkmoot_client::{Body, Client, Terms};
+use folkmoot_client::{Body, Client, RequestOptions};
 use folkmoot_lab::processes::signal;
 use reqwest::Method;
 use rustix::process::Signal;
@@ -38,7 +38,10 @@ async fn the_load_test_finds_exactly_the_one_write_that_was_taken_away() {
     signal(&bench, Signal::STOP);
     let decrement = Body::operations(json!([{ "field": "n", "incr": -1 }]));
     let client = Client::new(&api).unwrap();
-    client.send(Method::PATCH, "/v1/docs/load/0?upsert=true", Some(decrement), &Terms::default()).await.unwrap();
+    client
+        .send(Method::PATCH, "/v1/docs/load/0?upsert=true", Some(decrement), &RequestOptions::default())
+        .await
+        .unwrap();
     signal(&bench, Signal::CONT);
     let ended = timeout(LIMIT, bench.wait()).await.unwrap().unwrap();
     assert_eq!(ended.code(), Some(9), "{:?}", messages.collect::<Vec<_>>());

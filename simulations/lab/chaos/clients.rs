@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_client::{Answer, Client, Terms};
+use folkmoot_client::{Answer, Client, RequestOptions};
 use folkmoot_sim::rng::Rng;
 use folkmoot_sim::trace::{Entry, Trace, What};
 use folkmoot_sim::workload::{Durability, Kind, Transaction, WorkloadGenerator};
@@ -209,8 +209,9 @@ impl Clients {
     /// Reads the marker at a random node, and sends the clock of the write. The node must return the marker or refuse
     /// the read.
     async fn read_elsewhere(&self, Job { id, node, elsewhere, .. }: &Job, clock: String) {
-        let (path, terms) = (format!("/v1/docs/{MARKERS}/{id}"), Terms { clock: Some(clock), ..Terms::default() });
-        let answer = self.nodes[*elsewhere].send(reqwest::Method::GET, &path, None, &terms).await;
+        let (path, options) =
+            (format!("/v1/docs/{MARKERS}/{id}"), RequestOptions { clock: Some(clock), ..RequestOptions::default() });
+        let answer = self.nodes[*elsewhere].send(reqwest::Method::GET, &path, None, &options).await;
         let (what, saw) = match answer {
             Ok(_) => (What::Read, "is there"),
             Err(error) if error.status() == Some(404) => (What::Alert, "is missing"),

@@ -1,6 +1,6 @@
 //! Collects the facts for the story of a failure: the documents, and their writes from the history of a node.
 
-use folkmoot_client::Terms;
+use folkmoot_client::RequestOptions;
 use folkmoot_contract::{Conflict, DiffKind, DocumentVersion, Time};
 use folkmoot_core::document::Address;
 use folkmoot_sim::invariant::Documents;
@@ -64,7 +64,7 @@ impl Evidence {
             let fields = self.documents.entry(name.clone()).or_default();
             let (Some(node), Ok(address), ..DOCUMENTS_MAX) = (asked, Address::parse(&name), index) else { continue };
             if (self.conflict.is_some() || fields.is_empty())
-                && let Ok(document) = node.client.documents().get(&address, None, &Terms::default()).await
+                && let Ok(document) = node.client.documents().get(&address, None, &RequestOptions::default()).await
             {
                 *fields = document.fields;
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use folkmoot_client::Terms;
+use folkmoot_client::RequestOptions;
 use folkmoot_client::view::all_equal;
 use folkmoot_core::clock::Millis;
 use folkmoot_sim::Scenario;
@@ -85,9 +85,9 @@ pub async fn become_equal(stage: &Stage) {
 /// Returns when each node has the writes that the running nodes have now.
 async fn catch_up(stage: &Stage) {
     let ask = async |node: usize, clock: Option<String>| loop {
-        let terms = Terms { clock: clock.clone(), ..Terms::default() };
+        let options = RequestOptions { clock: clock.clone(), ..RequestOptions::default() };
         if let Ok(client) = stage.client(node)
-            && let Ok(answer) = client.send(Method::GET, READ, None, &terms).await
+            && let Ok(answer) = client.send(Method::GET, READ, None, &options).await
             && answer.clock.is_some()
         {
             return answer.clock;
@@ -129,7 +129,7 @@ impl End<'_> {
         let wrong = match expect.oracle {
             Expectation::Converged => return None,
             Expectation::NoConflicts => {
-                let listed = self.observer.seen.lock().conflict.clone();
+                let listed = self.observer.observations.lock().conflict.clone();
                 let listed = listed.map(|(node, at_us, conflict)| Evidence::of_conflict(conflict, node, at_us));
                 if let Some(evidence) = listed.or(self.observer.audited_conflict(self.began).await) {
                     return Some(Verdict::of_evidence(name, nodes, vec![evidence]));
@@ -154,7 +154,7 @@ impl End<'_> {
 
     async fn has_alert(&self, kind: &str) -> Result<(), String> {
         self.observer.look().await;
-        let is_raised = self.observer.seen.lock().alerts.contains(kind);
+        let is_raised = self.observer.observations.lock().alerts.contains(kind);
         is_raised.then_some(()).ok_or_else(|| format!("no node raised the alert `{kind}`"))
     }
 

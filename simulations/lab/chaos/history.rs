@@ -2,7 +2,7 @@
 //!
 //! Nothing here judges an answer. `tests/it/lab/linearizability` has a checker.
 
-use folkmoot_client::{Body, Client, Error, Terms};
+use folkmoot_client::{Body, Client, Error, RequestOptions};
 use folkmoot_contract::{Document, LockGrant, LockRequest, ProblemKind, Receipt, Voters};
 use folkmoot_sim::decisions::FIELD;
 use parking_lot::Mutex;
@@ -140,7 +140,7 @@ impl Request {
             }
             Self::Write { value, test } => {
                 let (path, body) = (format!("/v1/docs/{name}?durability=quorum"), patch(value, test.as_deref()));
-                let answer = node.send(Method::PATCH, &path, Some(body), &Terms::default()).await?;
+                let answer = node.send(Method::PATCH, &path, Some(body), &RequestOptions::default()).await?;
                 Ok(Answer::Written { version: node.parse::<Receipt>(&answer)?.version })
             }
             Self::Read { consistency } => {

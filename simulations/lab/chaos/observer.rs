@@ -29,11 +29,11 @@ pub struct Observer<'a> {
     stage: &'a Stage,
     scenario: &'a Scenario,
     start: Instant,
-    pub seen: Mutex<Seen>,
+    pub observations: Mutex<Observations>,
 }
 
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct Observations {
     /// The counters of each process.
     writes: BTreeMap<Option<u32>, u64>,
     detected: BTreeMap<Option<u32>, u64>,
@@ -50,7 +50,7 @@ pub struct Seen {
 
 impl<'a> Observer<'a> {
     pub fn new(stage: &'a Stage, scenario: &'a Scenario, start: Instant) -> Self {
-        Self { stage, scenario, start, seen: Mutex::default() }
+        Self { stage, scenario, start, observations: Mutex::default() }
     }
 
     /// Never returns.
@@ -65,13 +65,13 @@ impl<'a> Observer<'a> {
         let (driver, nodes) = (&self.stage.driver, self.stage.driver.running());
         for ended in driver.take_ended() {
             let text = format!("{} ended unexpectedly ({})", ended.name, ended.status);
-            let mut seen = self.seen.lock();
-            seen.deaths.push(format!("{text}:\n{}", ended.log.trim_end()));
-            seen.entries.push(entry(self.now_us(), ended.node, What::Alert, text));
+            let mut observations = self.observations.lock();
+            observations.deaths.push(format!("{text}:\n{}", ended.log.trim_end()));
+            observations.entries.push(entry(self.now_us(), ended.node, What::Alert, text));
         }
         for kib in nodes.iter().filter_map(|node| memory_kib(node.pid?)) {
-            let mut seen = self.seen.lock();
-            seen.memory_kib_max = seen.memory_kib_max.max(kib);
+            let mut observations = self.observations.lock();
+            observations.memory_kib_max = observations.memory_kib_max.max(kib);
         }
         join_all(nodes.iter().map(|node| timeout(ANSWER_TIMEOUT, self.look_at(node)))).await;
     }
@@ -82,13 +82,17 @@ impl<'a> Observer<'a> {
         if expects(Expectation::Alert)
             && let Ok(list) = node.client.alerts().list().await
         {
-            self.seen.lock().alerts.extend(list.alerts.into_iter().chain(list.resolved).map(|alert| alert.kind));
+            self.observations
+                .lock()
+                .alerts
+                .extend(list.alerts.into_iter().chain(list.resolved).map(|alert| alert.kind));
         }
-        if expects(Expectation::NoConflicts) && self.seen.lock().conflict.is_none() {
+        if expects(Expectation::NoConflicts) && self.observations.lock().conflict.is_none() {
             self.read_counters(node).await;
             if let Ok(page) = node.client.conflicts().list(&ConflictFilter::default(), 1).await {
-                let (found, mut seen) = (page.items.into_iter().next(), self.seen.lock());
-                seen.conflict = seen.conflict.take().or(found.map(|it| (node.index, self.now_us(), it)));
+                let (found, mut observations) = (page.items.into_iter().next(), self.observations.lock());
+                observations.conflict =
+                    observations.conflict.take().or(found.map(|it| (node.index, self.now_us(), it)));
             }
         }
     }
@@ -96,7 +100,7 @@ impl<'a> Observer<'a> {
     async fn read_counters(&self, node: &NodeInfo) {
         let Ok(answer) = node.client.get("/metrics").await else { return };
         let page = String::from_utf8_lossy(&answer.body);
-        let Seen { writes, detected, .. } = &mut *self.seen.lock();
+        let Observations { writes, detected, .. } = &mut *self.observations.lock();
         let conflicts = sum_of(&page, "folkmoot_conflicts_detected_total").unwrap_or(0);
         for (counters, count) in [(writes, accepted_writes(&page)), (detected, conflicts)] {
             // Two answers can overtake each other.
@@ -109,12 +113,12 @@ impl<'a> Observer<'a> {
     pub async fn count_writes(&self) -> u64 {
         let nodes = self.stage.driver.running();
         join_all(nodes.iter().map(|node| timeout(ANSWER_TIMEOUT, self.read_counters(node)))).await;
-        self.seen.lock().writes.values().sum()
+        self.observations.lock().writes.values().sum()
     }
 
     /// True if a node has counted a conflict. The conflict may have ended between two looks.
     pub fn has_counted_conflicts(&self) -> bool {
-        self.seen.lock().detected.values().any(|count| *count > 0)
+        self.observations.lock().detected.values().any(|count| *count > 0)
     }
 
     /// The first conflict in the audit of a node. `began` is the start of the run.
@@ -134,25 +138,25 @@ impl<'a> Observer<'a> {
     pub async fn check_noticed(&self, nodes: &[usize]) {
         for (node, view) in self.stage.driver.views().await {
             let Some(view) = view.filter(|_| nodes.contains(&node.index)) else { continue };
-            let mut seen = self.seen.lock();
-            seen.notices += 1;
+            let mut observations = self.observations.lock();
+            observations.notices += 1;
             if !view.partitioned {
                 let text = format!("{} reports that it reaches all members", node.name);
-                seen.entries.push(entry(self.now_us(), node.index, What::Alert, &text));
-                seen.unnoticed.push(text);
+                observations.entries.push(entry(self.now_us(), node.index, What::Alert, &text));
+                observations.unnoticed.push(text);
             }
         }
     }
 
     /// Judges the node processes.
     pub fn verdicts(&self) -> Vec<Verdict> {
-        let (seen, nodes) = (self.seen.lock(), self.stage.driver.nodes().len());
-        let noticed = Verdict::new("a split is noticed", seen.notices, seen.unnoticed.clone());
+        let (observations, nodes) = (self.observations.lock(), self.stage.driver.nodes().len());
+        let noticed = Verdict::new("a split is noticed", observations.notices, observations.unnoticed.clone());
         let others = [
-            Verdict::new("no node ends by itself", nodes, seen.deaths.clone()),
+            Verdict::new("no node ends by itself", nodes, observations.deaths.clone()),
             Verdict::new("no node panics", nodes, self.stage.panics()),
         ];
-        (seen.notices > 0).then_some(noticed).into_iter().chain(others).collect()
+        (observations.notices > 0).then_some(noticed).into_iter().chain(others).collect()
     }
 
     fn now_us(&self) -> u64 {

@@ -395,9 +395,9 @@ impl<'a> Director<'a> {
             let outages: Vec<Outage> = outages.into_iter().map(|(_, outage)| outage).collect();
             report.story = Some(evidence.story(&run.stage.driver, run.began, &outages).await);
         }
-        let seen = std::mem::take(&mut *run.observer.seen.lock());
-        report.entries.extend(seen.entries.into_iter().chain(program.entries()));
-        report.memory_mib_max = seen.memory_kib_max / 1024;
+        let observations = std::mem::take(&mut *run.observer.observations.lock());
+        report.entries.extend(observations.entries.into_iter().chain(program.entries()));
+        report.memory_mib_max = observations.memory_kib_max / 1024;
         report.packets = run.stage.hosts.as_ref().map(|hosts| hosts.switch().statistics.clone());
         report.close(verdicts, run.now_us());
         Ok(report)

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use folkmoot_client::{Body, Client, DECISION_TIME, Failover, Holding, Terms, WriteOptions};
+use folkmoot_client::{Body, Client, DECISION_TIME, Failover, Holding, RequestOptions, WriteOptions};
 use folkmoot_contract::Durability;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_core::document::Address;
@@ -211,7 +211,7 @@ fn now_ms() -> u64 {
 
 /// Asks a quorum for the record. Also returns the value of its field, or `None` if this node lacks the document.
 async fn read(client: &Client, address: &Address) -> Result<(Runs, Option<Value>), folkmoot_client::Error> {
-    let value = match client.documents().get(address, Some("quorum".to_owned()), &Terms::default()).await {
+    let value = match client.documents().get(address, Some("quorum".to_owned()), &RequestOptions::default()).await {
         Ok(mut document) => document.fields.remove(FIELD).unwrap_or_default(),
         Err(error) if error.status() == Some(404) => return Ok((Runs::default(), None)),
         Err(error) => return Err(error),

@@ -1,6 +1,6 @@
 //! Sends the requests of the tools to a node.
 
-use folkmoot_client::{Answer, Body, Client, Terms, Watch, WatchError, WatchOptions};
+use folkmoot_client::{Answer, Body, Client, RequestOptions, Watch, WatchError, WatchOptions};
 use folkmoot_node::SessionToken;
 use folkmoot_server::mcp::{Events, Failure, Gateway, Reply, Request, WatchStep};
 use folkmoot_terminal::api::ApiArg;
@@ -55,10 +55,11 @@ impl OverHttp {
     async fn exchange(&self, request: &Request, seen: &SessionToken) -> Result<Answer, Failure> {
         let mut clock = request.clock.clone();
         clock.merge(seen);
-        let terms = &Terms { clock: (!clock.is_empty()).then(|| clock.to_string()), ..Terms::default() };
+        let options =
+            &RequestOptions { clock: (!clock.is_empty()).then(|| clock.to_string()), ..RequestOptions::default() };
         let Request { method, path, body, .. } = request;
         let send = |client: Client| async move {
-            client.send(method.clone(), path, body.clone().map(Body::json), terms).await
+            client.send(method.clone(), path, body.clone().map(Body::json), options).await
         };
         // Cancel a waiting request when the client leaves. Other requests may finish, but this one would take a lock or
         // a task for a whole lease, and nobody would know the token.

@@ -18,7 +18,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::cost::{self, Cost};
 use super::failure;
-use super::variables::{STEP_NS, Seen, Variables, to_json};
+use super::variables::{ExpressionScope, STEP_NS, Variables, to_json};
 
 /// The functions of the language. Building this table takes far longer than evaluating an expression.
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| Arc::new(Env::stdlib()));
@@ -158,7 +158,7 @@ impl Expression {
     /// Evaluates the expression with these variables.
     pub fn evaluate(&self, variables: &Variables<'_>) -> Result<Json, String> {
         self.afford(variables)?;
-        let seen = Seen { variables, whole: &self.whole };
+        let seen = ExpressionScope { variables, whole: &self.whole };
         let mut context = Context::with_env(ENVIRONMENT.clone());
         context.set_variable_resolver(&seen);
         let resolve = AssertUnwindSafe(|| Value::resolve(&self.tree, &context));

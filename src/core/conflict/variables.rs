@@ -265,13 +265,13 @@ impl Size {
 
 /// The variables as one expression sees them.
 #[derive(Debug)]
-pub(super) struct Seen<'v, 'a> {
+pub(super) struct ExpressionScope<'v, 'a> {
     pub variables: &'v Variables<'a>,
     /// The variables that the expression uses as a whole, and not only through their members.
     pub whole: &'v BTreeSet<String>,
 }
 
-impl VariableResolver for Seen<'_, '_> {
+impl VariableResolver for ExpressionScope<'_, '_> {
     /// The evaluator asks for `doc.x.y` first, then for `doc.x`, then for `doc`.
     fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
         let (name, member) = match name.split_once('.') {

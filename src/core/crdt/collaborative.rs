@@ -26,7 +26,7 @@ use automerge::transaction::{CommitOptions, Transactable};
 use automerge::{ActorId, AutoCommit, AutomergeError, ChangeHash, ObjType, ROOT};
 use serde_json::Value as Json;
 
-use super::field::{Seen, is_missing, state_of};
+use super::field::{TypedCell, is_missing, state_of};
 use super::kind::FieldKind;
 use super::live::{Change, Live, State};
 use super::plan::{Plan, Refusal, check_change};
@@ -130,7 +130,7 @@ struct Marks {
 }
 
 impl<'a> Cells<'a> {
-    pub fn of(seen: &[Seen<'a>], kind: FieldKind) -> Self {
+    pub fn of(seen: &[TypedCell<'a>], kind: FieldKind) -> Self {
         Self { snapshots: state_of(seen, kind, b""), changes: state_of(seen, kind, CHANGES), ..Self::default() }
     }
 
@@ -208,7 +208,7 @@ impl<'a> Editing<'a> {
     /// value, so that it survives a concurrent removal.
     pub fn new(
         plan: &Plan<'_>,
-        seen: &[Seen<'a>],
+        seen: &[TypedCell<'a>],
         kind: FieldKind,
         shown: impl FnOnce() -> Option<Json>,
         is_put: bool,
@@ -220,7 +220,12 @@ impl<'a> Editing<'a> {
         Self { cells: Cells { start, is_rewritten: is_put, ..cells }, kind, has_older }
     }
 
-    pub fn write(self, plan: &mut Plan<'_>, seen: &[Seen<'_>], mut changes: Vec<CellChange>) -> Result<(), Refusal> {
+    pub fn write(
+        self,
+        plan: &mut Plan<'_>,
+        seen: &[TypedCell<'_>],
+        mut changes: Vec<CellChange>,
+    ) -> Result<(), Refusal> {
         let (kind, is_put) = (self.kind, self.cells.is_rewritten);
         let others = || seen.iter().filter(|cell| cell.kind != kind);
         let is_contained = self.has_older || others().any(|cell| !cell.hidden.is_empty());

@@ -41,7 +41,7 @@ use serde_json::Value as Json;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::cell::{CellKey, CellRef, Lookup, PlannedOp, REMOVED_SHARES};
-use super::field::{Seen, cell_of, continues_from, is_missing, live_kinds, state_of};
+use super::field::{TypedCell, cell_of, continues_from, is_missing, live_kinds, state_of};
 use super::kind::FieldKind;
 use super::live::{Change, Live, State};
 use super::named::named;
@@ -86,7 +86,7 @@ pub(crate) struct Counter {
 
 impl Counter {
     /// The count that readers see.
-    pub fn read(self, seen: &[Seen<'_>]) -> Json {
+    pub fn read(self, seen: &[TypedCell<'_>]) -> Json {
         // A gcounter can continue from a negative number, and both kinds from a large one. Readers still see it.
         let sum = count(seen, self.kind);
         let kind = if sum < 0 { FieldKind::PnCounter } else { self.kind };
@@ -95,7 +95,7 @@ impl Counter {
     }
 
     /// Plans an increment. The field must be missing, or have a value that this counter continues from.
-    pub fn increment(self, plan: &mut Plan<'_>, seen: &[Seen<'_>], by: i64) -> Result<(), Refusal> {
+    pub fn increment(self, plan: &mut Plan<'_>, seen: &[TypedCell<'_>], by: i64) -> Result<(), Refusal> {
         let kind = self.kind;
         plan.keep_only(seen, kind);
         let default = i128::from(plan.shown_default(is_missing(seen)).and_then(Json::as_i64).unwrap_or(0));
@@ -127,7 +127,7 @@ impl Counter {
     pub fn assign(
         self,
         plan: &mut Plan<'_>,
-        seen: &[Seen<'_>],
+        seen: &[TypedCell<'_>],
         shown: Option<Json>,
         value: &Json,
     ) -> Result<(), Refusal> {
@@ -205,18 +205,18 @@ pub(super) fn builds_on(kind: FieldKind, entry: &Live<'_>) -> bool {
 }
 
 /// True if the field is a counter whose only siblings are its assignments.
-pub(crate) fn is_assigned(seen: &[Seen<'_>], kind: FieldKind) -> bool {
+pub(crate) fn is_assigned(seen: &[TypedCell<'_>], kind: FieldKind) -> bool {
     let register = cell_of(seen, FieldKind::Contested);
     kind.is_counter() && live_kinds(seen).into_iter().all(|other| continues_from(kind, other, register))
 }
 
 /// The count that a counter has if this entry of its register wins. `None` if the entry is no assignment.
-pub(crate) fn count_if_won(seen: &[Seen<'_>], entry: &Live<'_>) -> Option<i128> {
+pub(crate) fn count_if_won(seen: &[TypedCell<'_>], entry: &Live<'_>) -> Option<i128> {
     Some(count_from(seen, &Assignment::decode(entry.value)?))
 }
 
 /// The count without its bounds. The latest assignment wins, or in a gcounter the one with the highest count.
-fn count(seen: &[Seen<'_>], kind: FieldKind) -> i128 {
+fn count(seen: &[TypedCell<'_>], kind: FieldKind) -> i128 {
     let rank = |entry: &Live<'_>| {
         let count = count_if_won(seen, entry)?;
         Some((!Value::is_count(entry.value), (kind == FieldKind::GCounter).then_some(count), entry.rank(), count))
@@ -225,7 +225,7 @@ fn count(seen: &[Seen<'_>], kind: FieldKind) -> i128 {
     winner.map_or_else(|| count_from(seen, &Assignment::default()), |(.., count)| count)
 }
 
-fn count_from(seen: &[Seen<'_>], assignment: &Assignment) -> i128 {
+fn count_from(seen: &[TypedCell<'_>], assignment: &Assignment) -> i128 {
     let removed = seen.iter().find(|cell| is_counter(cell)).map(|cell| read_copies(cell.removed)).unwrap_or_default();
     if assignment.seen.is_empty() && removed.is_empty() {
         return assignment.value + shares(seen).map(|(_, entry)| net(entry.value)).sum::<i128>();
@@ -233,14 +233,14 @@ fn count_from(seen: &[Seen<'_>], assignment: &Assignment) -> i128 {
     assignment.count(&Vec::from_iter(shares(seen).map(|(kind, entry)| Share::of(kind, entry))), &removed)
 }
 
-fn is_counter(cell: &Seen<'_>) -> bool {
+fn is_counter(cell: &TypedCell<'_>) -> bool {
     cell.kind.is_counter() && cell.sub.is_empty()
 }
 
 // Shares
 
 /// The shares of both kinds.
-fn shares<'s, 'a>(seen: &'s [Seen<'a>]) -> impl Iterator<Item = (FieldKind, &'s Live<'a>)> {
+fn shares<'s, 'a>(seen: &'s [TypedCell<'a>]) -> impl Iterator<Item = (FieldKind, &'s Live<'a>)> {
     seen.iter().filter(|cell| is_counter(cell)).flat_map(|cell| cell.state.live.iter().map(|entry| (cell.kind, entry)))
 }
 
@@ -264,7 +264,7 @@ fn share(net: i128) -> Value {
 }
 
 /// Writes this replica's share again, with the same count. This renews the time of the field's last write.
-pub(crate) fn renew(plan: &mut Plan<'_>, seen: &[Seen<'_>], kind: FieldKind) {
+pub(crate) fn renew(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind) {
     push_share(plan, seen, kind, own_share(&state_of(seen, kind, b""), plan.writer.id(), 0));
 }
 
@@ -293,7 +293,7 @@ fn own_share(state: &State<'_>, me: ReplicaId, step: i128) -> Change {
 }
 
 /// After a removal, the share of this replica starts again at 0. Older copies must then no longer count against it.
-fn push_share(plan: &mut Plan<'_>, seen: &[Seen<'_>], kind: FieldKind, change: Change) {
+fn push_share(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, change: Change) {
     let has_own = |state: &State<'_>| state.live.iter().any(|entry| entry.dot.slot() == plan.writer.me);
     if !cell_of(seen, kind).is_some_and(has_own) {
         let (key, start) = (removal_key(plan.name, plan.key), Share::empty(kind, plan.writer));
@@ -342,7 +342,7 @@ fn add_shares(a: &[u8], b: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// For the planted bug `CounterSetByDifference`: the increment that gives the same count as the assignment `op`.
-pub(crate) fn by_difference(op: &PlannedOp, seen: &[Seen<'_>], me: ReplicaId) -> Option<PlannedOp> {
+pub(crate) fn by_difference(op: &PlannedOp, seen: &[TypedCell<'_>], me: ReplicaId) -> Option<PlannedOp> {
     let wanted = Assignment::decode_envelope(op.value.as_ref()?)?.value;
     let cell = seen.iter().find(|cell| is_counter(cell))?;
     Some(own_share(&cell.state, me, wanted - count(seen, cell.kind)).at(cell.key.to_vec()))
@@ -442,7 +442,7 @@ fn store_copies(document: &dyn Lookup, copies: Copies) -> impl Iterator<Item = P
 }
 
 /// Gives each counter of a field the copies of its removed shares. `cells` must be sorted by key.
-pub(crate) fn attach_copies<'a>(seen: &mut [Seen<'a>], cells: &[CellRef<'a>]) {
+pub(crate) fn attach_copies<'a>(seen: &mut [TypedCell<'a>], cells: &[CellRef<'a>]) {
     for cell in seen {
         let at = removal_beside(cell.key).and_then(|(_, key)| cells.binary_search_by(|it| it.key.cmp(&key)).ok());
         cell.removed = at.map_or(&[], |at| cells[at].packed);

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 
 use serde_json::Value as Json;
 
-use super::field::Seen;
+use super::field::TypedCell;
 use super::kind::FieldKind;
 use super::live::Live;
 use super::plan::{Plan, Refusal};
@@ -38,7 +38,7 @@ pub fn read(live: &[Live<'_>], end: End) -> Option<Value> {
 /// concurrent removal.
 pub fn write(
     plan: &mut Plan<'_>,
-    seen: &[Seen<'_>],
+    seen: &[TypedCell<'_>],
     kind: FieldKind,
     shown: Option<Json>,
     new: &Json,

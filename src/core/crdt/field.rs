@@ -14,7 +14,7 @@ use super::{counter, set};
 
 /// A cell of a known kind. `sub` is the part of its key that depends on the kind.
 #[derive(Clone, Debug)]
-pub struct Seen<'a> {
+pub struct TypedCell<'a> {
     pub kind: FieldKind,
     pub sub: &'a [u8],
     /// The whole encoded key.
@@ -26,7 +26,7 @@ pub struct Seen<'a> {
     pub(super) removed: &'a [u8],
 }
 
-impl<'a> Seen<'a> {
+impl<'a> TypedCell<'a> {
     pub fn new(kind: FieldKind, sub: &'a [u8], key: &'a [u8], state: State<'a>) -> Self {
         Self { kind, sub, key, state, hidden: Vec::new(), removed: &[] }
     }
@@ -35,7 +35,7 @@ impl<'a> Seen<'a> {
 /// The kinds that have live entries, in the order of their tags.
 pub type Kinds = SmallVec<[FieldKind; 2]>;
 
-pub fn live_kinds(seen: &[Seen<'_>]) -> Kinds {
+pub fn live_kinds(seen: &[TypedCell<'_>]) -> Kinds {
     let mut kinds = Kinds::new();
     for cell in seen.iter().filter(|cell| !cell.state.live.is_empty()) {
         if kinds.last() != Some(&cell.kind) {
@@ -46,19 +46,19 @@ pub fn live_kinds(seen: &[Seen<'_>]) -> Kinds {
 }
 
 /// True if readers see no entry of the field.
-pub fn is_missing(seen: &[Seen<'_>]) -> bool {
+pub fn is_missing(seen: &[TypedCell<'_>]) -> bool {
     seen.iter().all(|cell| cell.state.live.is_empty())
 }
 
 /// Returns the state of the cell that holds a whole value of type `kind`. Cells of set elements and map keys are
 /// ignored. Returns `None` if the cell has no live entries.
-pub fn cell_of<'s, 'a>(seen: &'s [Seen<'a>], kind: FieldKind) -> Option<&'s State<'a>> {
+pub fn cell_of<'s, 'a>(seen: &'s [TypedCell<'a>], kind: FieldKind) -> Option<&'s State<'a>> {
     let found = seen.iter().find(|cell| cell.kind == kind && cell.sub.is_empty());
     found.map(|cell| &cell.state).filter(|state| !state.live.is_empty())
 }
 
 /// The state of one cell, with its tombstones. Empty if there is no such cell.
-pub fn state_of<'a>(seen: &[Seen<'a>], kind: FieldKind, sub: &[u8]) -> State<'a> {
+pub fn state_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, sub: &[u8]) -> State<'a> {
     let found = seen.iter().find(|cell| cell.kind == kind && cell.sub == sub);
     found.map(|cell| cell.state.clone()).unwrap_or_default()
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde_json::Value as Json;
 
 use super::cell::{CellKey, CellRef, Lookup, SUB_BYTES_MAX};
-use super::field::{Seen, state_of};
+use super::field::{TypedCell, state_of};
 use super::kind::FieldKind;
 use super::live::State;
 use super::plan::{Plan, Refusal, check_len};
@@ -17,7 +17,7 @@ use super::{counter, set};
 use crate::clock::ReplicaTable;
 
 /// The object with all keys for which `read_key` finds a value.
-pub(crate) fn read(seen: &[Seen<'_>], read_key: impl Fn(&[Seen<'_>]) -> Option<Json>) -> Json {
+pub(crate) fn read(seen: &[TypedCell<'_>], read_key: impl Fn(&[TypedCell<'_>]) -> Option<Json>) -> Json {
     let entries = keys(seen).into_iter().filter_map(|(key, seen)| Some((key.to_owned(), read_key(&seen)?)));
     Json::Object(entries.collect())
 }
@@ -26,11 +26,11 @@ pub(crate) fn read(seen: &[Seen<'_>], read_key: impl Fn(&[Seen<'_>]) -> Option<J
 /// map survives a concurrent removal. `is_shown` says whether readers see the map, and not one of its siblings.
 pub(crate) fn write<E>(
     plan: &mut Plan<'_>,
-    seen: &[Seen<'_>],
+    seen: &[TypedCell<'_>],
     value: &Json,
     names_all: bool,
     is_shown: impl FnOnce() -> bool,
-    mut write_key: impl FnMut(&mut Plan<'_>, &str, &[Seen<'_>], &Json) -> Result<(), E>,
+    mut write_key: impl FnMut(&mut Plan<'_>, &str, &[TypedCell<'_>], &Json) -> Result<(), E>,
 ) -> Result<(), E> {
     plan.remove_cells(seen.iter().filter(|cell| cell.kind != FieldKind::Map));
     let marker = state_of(seen, FieldKind::Map, b"");
@@ -56,24 +56,29 @@ pub(crate) fn plan_of_key<'k>(plan: &'k mut Plan<'_>, key: &'k str) -> Result<Pl
 }
 
 /// The keys of a map, sorted. Each key has its cells in the same form as a field.
-pub(crate) fn keys<'a>(seen: &[Seen<'a>]) -> BTreeMap<&'a str, Vec<Seen<'a>>> {
+pub(crate) fn keys<'a>(seen: &[TypedCell<'a>]) -> BTreeMap<&'a str, Vec<TypedCell<'a>>> {
     let mut keys = BTreeMap::<_, Vec<_>>::new();
     for cell in seen.iter().filter(|cell| cell.kind == FieldKind::Map) {
         if let Some((kind, key)) = decode_key(cell.sub) {
-            keys.entry(key).or_default().push(Seen { kind, sub: &[], ..cell.clone() });
+            keys.entry(key).or_default().push(TypedCell { kind, sub: &[], ..cell.clone() });
         }
     }
     keys
 }
 
 /// Looks up the cells of one key, without reading the other keys.
-pub(crate) fn key_cells<'a>(document: &'a dyn Lookup, field: &str, key: &str, table: &ReplicaTable) -> Vec<Seen<'a>> {
+pub(crate) fn key_cells<'a>(
+    document: &'a dyn Lookup,
+    field: &str,
+    key: &str,
+    table: &ReplicaTable,
+) -> Vec<TypedCell<'a>> {
     let kinds = FieldKind::DECLARABLE.into_iter().filter(|kind| kind.fits_map());
     let found = kinds.filter_map(|kind| {
         let cell = document.cell(&key_cell(field, kind, key)).filter(CellRef::has_value)?;
         let copies = kind.is_counter().then(|| document.cell(&counter::removal_key(field, Some(key)))).flatten();
         let removed = copies.map(|copies| copies.packed).unwrap_or_default();
-        Some(Seen { removed, ..Seen::new(kind, &[], cell.key, State::of(cell, table)) })
+        Some(TypedCell { removed, ..TypedCell::new(kind, &[], cell.key, State::of(cell, table)) })
     });
     found.collect()
 }

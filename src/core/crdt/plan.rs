@@ -5,7 +5,7 @@ use serde_json::Value as Json;
 use super::based::Versioning;
 use super::cell::{CellKey, Lookup, PlannedOp};
 use super::counter::{self, CountError};
-use super::field::{Seen, builds_on, cell_of, continues_from};
+use super::field::{TypedCell, builds_on, cell_of, continues_from};
 use super::kind::FieldKind;
 use super::live::{Change, State};
 use super::map;
@@ -97,8 +97,9 @@ impl<'p> Plan<'p> {
     }
 
     /// Removes the values that do not count for a field of type `kind`.
-    pub fn keep_only(&mut self, seen: &[Seen<'_>], kind: FieldKind) {
-        let is_other = |cell: &&Seen<'_>| cell.kind != FieldKind::Contested && !continues_from(kind, cell.kind, None);
+    pub fn keep_only(&mut self, seen: &[TypedCell<'_>], kind: FieldKind) {
+        let is_other =
+            |cell: &&TypedCell<'_>| cell.kind != FieldKind::Contested && !continues_from(kind, cell.kind, None);
         self.remove_cells(seen.iter().filter(is_other));
         let register = cell_of(seen, FieldKind::Contested).into_iter().flat_map(|register| &register.live);
         let supersedes: Vec<_> = register.filter(|it| !builds_on(kind, it)).map(|it| it.dot).collect();
@@ -108,7 +109,7 @@ impl<'p> Plan<'p> {
     }
 
     /// Removes cells of any kind. The counters among them leave copies of their shares.
-    pub fn remove_cells<'s, 'd: 's>(&mut self, cells: impl Iterator<Item = &'s Seen<'d>>) {
+    pub fn remove_cells<'s, 'd: 's>(&mut self, cells: impl Iterator<Item = &'s TypedCell<'d>>) {
         let before = self.out.len();
         cells.for_each(|cell| self.remove_cell(cell));
         if self.out.len() > before {
@@ -118,7 +119,7 @@ impl<'p> Plan<'p> {
         }
     }
 
-    pub(super) fn remove_cell(&mut self, cell: &Seen<'_>) {
+    pub(super) fn remove_cell(&mut self, cell: &TypedCell<'_>) {
         let mut supersedes = cell.state.dots();
         supersedes.extend(cell.hidden.iter().map(|entry| entry.dot));
         let has_value = !cell.state.live.is_empty() || !cell.hidden.is_empty();

@@ -6,7 +6,7 @@
 
 use serde_json::Value as Json;
 
-use super::field::{Seen, cell_of};
+use super::field::{TypedCell, cell_of};
 use super::kind::FieldKind;
 use super::live::{Change, Live, State};
 use super::value::Value;
@@ -33,7 +33,7 @@ impl<'a> Decided<'a> {
 }
 
 /// The decided value of a field.
-pub fn read(seen: &[Seen<'_>]) -> Option<Json> {
+pub fn read(seen: &[TypedCell<'_>]) -> Option<Json> {
     Value::decode(latest(&cell_of(seen, FieldKind::Quorum)?.live)?.value?).ok().map(Value::into_json)
 }
 

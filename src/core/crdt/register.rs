@@ -13,14 +13,14 @@ use serde_json::Value as Json;
 use smallvec::SmallVec;
 
 use super::based;
-use super::field::{Seen, continues_from, is_missing, live_kinds, state_of};
+use super::field::{TypedCell, continues_from, is_missing, live_kinds, state_of};
 use super::kind::FieldKind;
 use super::live::{Change, Live};
 use super::plan::{Plan, Refusal, check_depth};
 use super::value::Value;
 
 /// The value of a register. Only a contested one follows `resolver`.
-pub fn read(seen: &[Seen<'_>], kind: FieldKind, resolver: Resolver) -> Option<Json> {
+pub fn read(seen: &[TypedCell<'_>], kind: FieldKind, resolver: Resolver) -> Option<Json> {
     let resolver = match kind {
         FieldKind::Lww => Resolver::LastWriter,
         FieldKind::Fww => Resolver::FirstWriter,
@@ -31,9 +31,9 @@ pub fn read(seen: &[Seen<'_>], kind: FieldKind, resolver: Resolver) -> Option<Js
 }
 
 /// The entries that a register of this kind chooses from: its own, and those of other registers that fit it.
-pub fn values<'a>(seen: &[Seen<'a>], kind: FieldKind) -> SmallVec<[Live<'a>; 2]> {
+pub fn values<'a>(seen: &[TypedCell<'a>], kind: FieldKind) -> SmallVec<[Live<'a>; 2]> {
     // If a counter or a set continues from the contested register, then that register has only an old value.
-    let is_old = |register: &Seen<'_>| {
+    let is_old = |register: &TypedCell<'_>| {
         let continues =
             |kind| kind != FieldKind::Contested && continues_from(kind, register.kind, Some(&register.state));
         register.kind == FieldKind::Contested && seen.len() > 1 && live_kinds(seen).into_iter().any(continues)
@@ -49,11 +49,11 @@ pub fn values<'a>(seen: &[Seen<'a>], kind: FieldKind) -> SmallVec<[Live<'a>; 2]>
 }
 
 /// Replaces all values of the field.
-pub fn write(plan: &mut Plan<'_>, seen: &[Seen<'_>], kind: FieldKind, value: &Json) -> Result<(), Refusal> {
+pub fn write(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, value: &Json) -> Result<(), Refusal> {
     replace(plan, seen, kind, Value::encode_json(value))
 }
 
-fn replace(plan: &mut Plan<'_>, seen: &[Seen<'_>], kind: FieldKind, value: Vec<u8>) -> Result<(), Refusal> {
+fn replace(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, value: Vec<u8>) -> Result<(), Refusal> {
     plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
     let own = seen.iter().find(|cell| cell.kind == kind && cell.sub.is_empty());
     let supersedes = own.map(|cell| cell.state.dots()).unwrap_or_default();
@@ -65,7 +65,7 @@ fn replace(plan: &mut Plan<'_>, seen: &[Seen<'_>], kind: FieldKind, value: Vec<u
 /// document.
 pub fn write_with_base(
     plan: &mut Plan<'_>,
-    seen: &[Seen<'_>],
+    seen: &[TypedCell<'_>],
     shown: impl FnOnce() -> Option<Json>,
     value: &Json,
     creates: bool,
@@ -94,7 +94,12 @@ fn version(plan: &Plan<'_>, replaced: &[Live<'_>], value: &[u8]) -> Vec<u8> {
 }
 
 /// Writes an `fww` register. The earliest entry stays, because its time decides against concurrent values.
-pub fn write_first(plan: &mut Plan<'_>, seen: &[Seen<'_>], shown: Option<Json>, value: &Json) -> Result<(), Refusal> {
+pub fn write_first(
+    plan: &mut Plan<'_>,
+    seen: &[TypedCell<'_>],
+    shown: Option<Json>,
+    value: &Json,
+) -> Result<(), Refusal> {
     let kind = FieldKind::Fww;
     if shown.is_some_and(|old| old != *value) {
         return Err(Refusal::AlreadyWritten);
@@ -102,7 +107,7 @@ pub fn write_first(plan: &mut Plan<'_>, seen: &[Seen<'_>], shown: Option<Json>, 
     let Some(first) = earliest(&values(seen, kind)).map(|first| first.dot) else {
         return write(plan, seen, kind, value);
     };
-    let has_first = |cell: &Seen<'_>| cell.state.live.iter().any(|entry| entry.dot == first);
+    let has_first = |cell: &TypedCell<'_>| cell.state.live.iter().any(|entry| entry.dot == first);
     plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind && !has_first(cell)));
     let mut change = state_of(seen, kind, b"").replace(Value::encode_json(value));
     change.supersedes.retain(|dot| *dot != first);
@@ -111,7 +116,7 @@ pub fn write_first(plan: &mut Plan<'_>, seen: &[Seen<'_>], shown: Option<Json>, 
 
 /// Restores several concurrent values of a contested register, the newest first. Only the first op supersedes any
 /// entries, so all values stay.
-pub fn reopen(plan: &mut Plan<'_>, seen: &[Seen<'_>], values: &[Json]) -> Result<(), Refusal> {
+pub fn reopen(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], values: &[Json]) -> Result<(), Refusal> {
     let kind = FieldKind::Contested;
     plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
     let mut superseded = state_of(seen, kind, b"").dots();
@@ -124,7 +129,7 @@ pub fn reopen(plan: &mut Plan<'_>, seen: &[Seen<'_>], values: &[Json]) -> Result
 }
 
 /// Writes the latest entry of a cell again, and leaves its siblings. This also serves the marker of a set or a map.
-pub fn renew(plan: &mut Plan<'_>, cell: &Seen<'_>, keeps_base: bool) {
+pub fn renew(plan: &mut Plan<'_>, cell: &TypedCell<'_>, keeps_base: bool) {
     let Some(latest) = latest(&cell.state.live) else { return };
     let supersedes = std::iter::once(latest.dot).chain(cell.state.tombstones.iter().copied()).collect();
     let value = match cell.kind {

@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::cell::SUB_BYTES_MAX;
-use super::field::{Kinds, Seen, cell_of, is_missing, state_of};
+use super::field::{Kinds, TypedCell, cell_of, is_missing, state_of};
 use super::kind::FieldKind;
 use super::live::{Change, Live, State};
 use super::plan::{Plan, Refusal, check_depth, check_len};
@@ -23,7 +23,7 @@ use super::value::Value;
 
 /// The elements of a set, including everything that it continues from. They are sorted by value, so that equal sets
 /// give the same array on every node.
-pub fn read(seen: &[Seen<'_>]) -> Json {
+pub fn read(seen: &[TypedCell<'_>]) -> Json {
     let cells = || seen.iter().filter(|cell| cell.kind.is_set() && !cell.sub.is_empty());
     let mut values: Vec<_> =
         cells().filter(|cell| has(&cell.state)).filter_map(|cell| Value::decode(cell.sub).ok()).collect();
@@ -102,7 +102,7 @@ impl Set<'_> {
 /// differences and these elements, and the set still continues from its older values.
 pub fn write(
     plan: &mut Plan<'_>,
-    seen: &[Seen<'_>],
+    seen: &[TypedCell<'_>],
     kind: FieldKind,
     shown: Option<Json>,
     value: &Json,

@@ -14,7 +14,7 @@ use super::revision::Revised;
 use super::schema::{Field, Schema};
 use crate::crdt::collaborative::Editing;
 use crate::crdt::counter::{self, Counter};
-use crate::crdt::field::{Seen, builds_on, cell_of, continued, continues_from};
+use crate::crdt::field::{TypedCell, builds_on, cell_of, continued, continues_from};
 use crate::crdt::plan::{Plan, Refusal, Writer, check_depth};
 use crate::crdt::set::{self, Set};
 use crate::crdt::text::TextEdit;
@@ -87,7 +87,7 @@ impl<'p> FieldPlan<'p> {
     /// Plans a write of this field. A field with a time to live counts as written even if its value stays the same.
     pub fn write(
         &mut self,
-        seen: &[Seen<'_>],
+        seen: &[TypedCell<'_>],
         plan: impl FnOnce(&mut Self) -> Result<(), PlanError>,
     ) -> Result<(), PlanError> {
         let before = self.plan.out.len();
@@ -102,7 +102,7 @@ impl<'p> FieldPlan<'p> {
 
     /// Writes an entry of the field again, with the same value. Does nothing if an op from `out[before..]` removes that
     /// entry, because the whole field is then removed.
-    fn renew(&mut self, seen: &[Seen<'_>], before: usize) -> Result<(), PlanError> {
+    fn renew(&mut self, seen: &[TypedCell<'_>], before: usize) -> Result<(), PlanError> {
         let Some(used) = in_use(seen, self.declared.as_ref()).filter(|used| used.kind != FieldKind::Quorum) else {
             return Ok(());
         };
@@ -120,7 +120,7 @@ impl<'p> FieldPlan<'p> {
         Ok(())
     }
 
-    pub fn set(&mut self, seen: &[Seen<'_>], value: &Json, intent: Intent<'_>) -> Result<(), PlanError> {
+    pub fn set(&mut self, seen: &[TypedCell<'_>], value: &Json, intent: Intent<'_>) -> Result<(), PlanError> {
         let used = in_use(seen, self.declared.as_ref());
         if self.declared.or(used).is_some_and(|used| used.kind == FieldKind::Quorum) {
             return Err(self.by_ballot());
@@ -172,7 +172,7 @@ impl<'p> FieldPlan<'p> {
         planned.map_err(|why| self.refused(why))
     }
 
-    pub fn unset(&mut self, seen: &[Seen<'_>]) -> Result<(), PlanError> {
+    pub fn unset(&mut self, seen: &[TypedCell<'_>]) -> Result<(), PlanError> {
         if self.is_decided(seen) {
             let is_none = quorum::read(seen).is_none();
             return if is_none { Ok(()) } else { Err(self.by_ballot()) };
@@ -186,7 +186,7 @@ impl<'p> FieldPlan<'p> {
     }
 
     /// Restores several concurrent values, the newest first.
-    pub fn reopen(&mut self, seen: &[Seen<'_>], values: &[Json]) -> Result<(), PlanError> {
+    pub fn reopen(&mut self, seen: &[TypedCell<'_>], values: &[Json]) -> Result<(), PlanError> {
         let kind = self.declared.map_or(FieldKind::Contested, |declared| declared.kind);
         if kind != FieldKind::Contested && !kind.is_counter() {
             return Err(self.wrong_edit(kind, "reopen", "a contested field"));
@@ -195,7 +195,7 @@ impl<'p> FieldPlan<'p> {
         register::reopen(&mut self.plan, seen, values).map_err(|why| self.refused(why))
     }
 
-    pub fn increment(&mut self, seen: &[Seen<'_>], by: i64) -> Result<(), PlanError> {
+    pub fn increment(&mut self, seen: &[TypedCell<'_>], by: i64) -> Result<(), PlanError> {
         let (used, register) = (in_use(seen, self.declared.as_ref()), cell_of(seen, FieldKind::Contested));
         let keeps = |kind: &FieldKind| kind.is_counter() || !continues_from(FieldKind::PnCounter, *kind, register);
         let inferred = || self.field_of(used.map(|used| used.kind).filter(keeps).unwrap_or(FieldKind::PnCounter));
@@ -234,7 +234,13 @@ impl<'p> FieldPlan<'p> {
         Ok(Set { kind, live, register })
     }
 
-    fn set_keys(&mut self, seen: &[Seen<'_>], map: &Field, value: &Json, intent: Intent<'_>) -> Result<(), PlanError> {
+    fn set_keys(
+        &mut self,
+        seen: &[TypedCell<'_>],
+        map: &Field,
+        value: &Json,
+        intent: Intent<'_>,
+    ) -> Result<(), PlanError> {
         let Self { document, occasion, declared, .. } = *self;
         let is_shown = || kind_to_edit(seen, declared) == Some(FieldKind::Map);
         map::write(&mut self.plan, seen, value, intent.names_all(), is_shown, |plan, key, seen, value| {
@@ -252,7 +258,7 @@ impl<'p> FieldPlan<'p> {
         &mut self,
         key: &str,
         edit: &'static str,
-        plan: impl FnOnce(&mut FieldPlan<'_>, &[Seen<'_>]) -> Result<(), PlanError>,
+        plan: impl FnOnce(&mut FieldPlan<'_>, &[TypedCell<'_>]) -> Result<(), PlanError>,
     ) -> Result<(), PlanError> {
         let live = kinds_of(self.document, self.plan.name);
         let kind = self.kind_for(&live, FieldKind::Map);
@@ -283,7 +289,7 @@ impl<'p> FieldPlan<'p> {
     }
 
     /// Applies several edits of a text together.
-    pub fn edit_text(&mut self, seen: &[Seen<'_>], steps: &[TextEdit<'_>]) -> Result<(), PlanError> {
+    pub fn edit_text(&mut self, seen: &[TypedCell<'_>], steps: &[TextEdit<'_>]) -> Result<(), PlanError> {
         let kind = self.kind(seen).unwrap_or(FieldKind::Text);
         if kind != FieldKind::Text {
             return Err(self.wrong_edit(kind, "splice", "a text"));
@@ -298,7 +304,7 @@ impl<'p> FieldPlan<'p> {
 
     fn collaborate(
         &mut self,
-        seen: &[Seen<'_>],
+        seen: &[TypedCell<'_>],
         kind: FieldKind,
         new: NewValue<'_>,
         is_put: bool,
@@ -308,7 +314,7 @@ impl<'p> FieldPlan<'p> {
         editing.write(&mut self.plan, seen, changes).map_err(|why| self.refused(why))
     }
 
-    pub fn cells(&self) -> Vec<Seen<'p>> {
+    pub fn cells(&self) -> Vec<TypedCell<'p>> {
         reading::cells(self.document, self.plan.name, self.plan.writer.replica_table)
     }
 
@@ -317,17 +323,17 @@ impl<'p> FieldPlan<'p> {
     }
 
     /// The value that readers see before conflicts are resolved, without the default.
-    pub fn shown(&self, seen: &[Seen<'_>]) -> Option<Json> {
+    pub fn shown(&self, seen: &[TypedCell<'_>]) -> Option<Json> {
         reading::read(seen, &in_use(seen, self.declared.as_ref())?)
     }
 
     /// The kind that an edit of this field works on.
-    pub fn kind(&self, seen: &[Seen<'_>]) -> Option<FieldKind> {
+    pub fn kind(&self, seen: &[TypedCell<'_>]) -> Option<FieldKind> {
         kind_to_edit(seen, self.declared)
     }
 
     /// Returns true if a quorum decides this field.
-    pub fn is_decided(&self, seen: &[Seen<'_>]) -> bool {
+    pub fn is_decided(&self, seen: &[TypedCell<'_>]) -> bool {
         self.kind(seen) == Some(FieldKind::Quorum)
     }
 
@@ -410,7 +416,7 @@ impl Occasion<'_> {
 }
 
 /// The declared kind, or the current kind of an undeclared field.
-fn kind_to_edit(seen: &[Seen<'_>], declared: Option<Field>) -> Option<FieldKind> {
+fn kind_to_edit(seen: &[TypedCell<'_>], declared: Option<Field>) -> Option<FieldKind> {
     declared.or_else(|| in_use(seen, None)).map(|used| used.kind)
 }
 
@@ -424,7 +430,7 @@ fn restricts_writes(kind: FieldKind) -> bool {
 }
 
 /// True if writing the shown value would end no conflict. The keys of a map decide this one by one.
-fn has_no_conflict(seen: &[Seen<'_>], used: &Field) -> bool {
+fn has_no_conflict(seen: &[TypedCell<'_>], used: &Field) -> bool {
     match used.kind {
         FieldKind::Map => false,
         FieldKind::Lww | FieldKind::Contested => register::values(seen, used.kind).len() < 2 && seen.len() == 1,

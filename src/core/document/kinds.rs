@@ -11,7 +11,7 @@ use super::cell::CellKey;
 use super::packed::Document;
 use super::reading;
 use crate::clock::ReplicaTable;
-use crate::crdt::field::{Kinds, Seen, continued};
+use crate::crdt::field::{Kinds, TypedCell, continued};
 use crate::crdt::map::{key_cell, register_cell};
 use crate::crdt::{FieldKind, State};
 
@@ -55,7 +55,7 @@ pub fn kind_relation(
     }
 }
 
-fn is_older_value(cell: &Seen<'_>) -> bool {
+fn is_older_value(cell: &TypedCell<'_>) -> bool {
     !cell.hidden.is_empty() && !cell.kind.is_collaborative()
 }
 

@@ -13,18 +13,22 @@ use crate::clock::ReplicaTable;
 use crate::crdt::collaborative::{Cells, generations};
 use crate::crdt::counter::{self, Counter};
 use crate::crdt::extreme::{self, End};
-use crate::crdt::field::{Kinds, Seen, builds_on, cell_of, continued, continues_from, last_written, live_kinds};
+use crate::crdt::field::{Kinds, TypedCell, builds_on, cell_of, continued, continues_from, last_written, live_kinds};
 use crate::crdt::{FieldKind, Live, State, Value, flag, json, map, quorum, register, set, text};
 
 /// Returns the cells of one field that have a value, whatever their kind.
-pub fn cells<'a>(document: &'a Document, field: &str, replica_table: &ReplicaTable) -> Vec<Seen<'a>> {
+pub fn cells<'a>(document: &'a Document, field: &str, replica_table: &ReplicaTable) -> Vec<TypedCell<'a>> {
     let mut seen = Vec::new();
     collect(document.cells_of(field), replica_table, &mut seen);
     seen
 }
 
 /// Fills the empty list `seen` with the cells of one field. They must be sorted by key.
-pub fn collect<'a>(cells: impl Iterator<Item = CellRef<'a>>, replica_table: &ReplicaTable, seen: &mut Vec<Seen<'a>>) {
+pub fn collect<'a>(
+    cells: impl Iterator<Item = CellRef<'a>>,
+    replica_table: &ReplicaTable,
+    seen: &mut Vec<TypedCell<'a>>,
+) {
     let (mut removed, mut tied) = (Vec::new(), Kinds::new());
     for cell in cells {
         match see(cell, replica_table) {
@@ -45,15 +49,15 @@ pub fn collect<'a>(cells: impl Iterator<Item = CellRef<'a>>, replica_table: &Rep
 }
 
 /// Returns `None` for a kind that this version does not know.
-fn see<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> Option<Seen<'a>> {
+fn see<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> Option<TypedCell<'a>> {
     let key = CellKey::decode(cell.key)?;
-    Some(Seen::new(FieldKind::from_tag(key.tag)?, key.sub, cell.key, State::of(cell, replica_table)))
+    Some(TypedCell::new(FieldKind::from_tag(key.tag)?, key.sub, cell.key, State::of(cell, replica_table)))
 }
 
 /// Returns the rules for reading a field. The declaration applies if its kind can read a live entry. The second choice
 /// is a counter or a set that continues from all other kinds. The last choice is the newest kind. An undeclared kind
 /// uses its default rules. Returns `None` if there are no live entries.
-pub fn in_use(seen: &[Seen<'_>], declared: Option<&Field>) -> Option<Field> {
+pub fn in_use(seen: &[TypedCell<'_>], declared: Option<&Field>) -> Option<Field> {
     if seen.is_empty() {
         return None;
     }
@@ -81,7 +85,7 @@ pub fn in_use(seen: &[Seen<'_>], declared: Option<&Field>) -> Option<Field> {
 }
 
 /// The value of a field. `None` if it has no readable live entry.
-pub fn read(seen: &[Seen<'_>], field: &Field) -> Option<Json> {
+pub fn read(seen: &[TypedCell<'_>], field: &Field) -> Option<Json> {
     let kind = field.kind;
     match kind {
         FieldKind::Existence => None,
@@ -106,7 +110,7 @@ pub fn read(seen: &[Seen<'_>], field: &Field) -> Option<Json> {
 
 /// Returns the concurrent values of a field, each with its newest entry. The newest value is first. These are the
 /// values of several types, of a contested register, or the assignments of a counter. They may all be equal.
-pub fn siblings<'a>(seen: &[Seen<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
+pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
     let (kinds, register) = (live_kinds(seen), cell_of(seen, FieldKind::Contested));
     let has_set = kinds.iter().any(|kind| kind.is_set());
     let has_sibling = || register.is_some_and(|register| register.live.iter().any(|it| !set::builds_on(it)));
@@ -141,7 +145,7 @@ pub fn siblings<'a>(seen: &[Seen<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
 }
 
 /// All written entries of a register, or the single value of any other kind.
-fn values_of<'a>(seen: &[Seen<'a>], kind: FieldKind, used: &Field) -> Vec<(Live<'a>, Json)> {
+fn values_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, used: &Field) -> Vec<(Live<'a>, Json)> {
     if kind.is_register() {
         let entries = cell_of(seen, kind).into_iter().flat_map(|state| &state.live);
         let written = entries.filter(|entry| !Value::is_count(entry.value));

@@ -14,7 +14,7 @@ use super::path;
 use super::reading::{self, in_use};
 use super::schema::{Field, Schema};
 use crate::clock::{Dot, ReplicaTable};
-use crate::crdt::field::Seen;
+use crate::crdt::field::TypedCell;
 use crate::crdt::value::integer_to_json;
 use crate::crdt::{FieldKind, Live, NoBase, Value, based, counter, map};
 
@@ -122,7 +122,13 @@ impl DocumentView {
     }
 
     /// Returns the value of a field. Notes its siblings, and whether a quorum decides it.
-    fn read(&mut self, name: &str, seen: &[Seen<'_>], schema: &Schema, replica_table: &ReplicaTable) -> Option<Json> {
+    fn read(
+        &mut self,
+        name: &str,
+        seen: &[TypedCell<'_>],
+        schema: &Schema,
+        replica_table: &ReplicaTable,
+    ) -> Option<Json> {
         let used = in_use(seen, schema.field(name))?;
         let value = reading::read(seen, &used)?;
         if used.kind == FieldKind::Quorum {
@@ -132,7 +138,7 @@ impl DocumentView {
         Some(value)
     }
 
-    fn add_siblings(&mut self, name: &str, seen: &[Seen<'_>], used: &Field, replica_table: &ReplicaTable) {
+    fn add_siblings(&mut self, name: &str, seen: &[TypedCell<'_>], used: &Field, replica_table: &ReplicaTable) {
         let mut values = reading::siblings(seen, used);
         if used.kind == FieldKind::Map {
             for (key, seen) in map::keys(seen) {
@@ -264,7 +270,7 @@ pub fn etag(document: &Document, replica_table: &ReplicaTable) -> u64 {
 pub(super) fn for_each_field<'a>(
     document: &'a Document,
     replica_table: &ReplicaTable,
-    mut each: impl FnMut(&'a str, Vec<Seen<'a>>),
+    mut each: impl FnMut(&'a str, Vec<TypedCell<'a>>),
 ) {
     let mut cells = document.live_cells().peekable();
     while let Some(cell) = cells.next() {
@@ -272,7 +278,7 @@ pub(super) fn for_each_field<'a>(
             continue;
         };
         let is_of_field = |next: &CellRef<'_>| next.key.starts_with(&cell.key[..=name.len()]);
-        // Most fields have one cell, and a `Seen` is large.
+        // Most fields have one cell, and a `TypedCell` is large.
         let (of_field, mut seen) = (std::iter::from_fn(|| cells.next_if(is_of_field)), Vec::with_capacity(1));
         reading::collect(std::iter::once(cell).chain(of_field), replica_table, &mut seen);
         each(name, seen);

@@ -21,7 +21,7 @@ use super::membership::state_of;
 use crate::data::DataNode;
 use crate::data::reserved::{REVOCATION, REVOKED};
 use crate::runtime::names::is_system;
-use crate::{DocumentWrite, Shown, WriteBody, WriteError};
+use crate::{DocumentWrite, ResolvedDocument, WriteBody, WriteError};
 
 const SECRET_PREFIX: &str = "fmt1_";
 const NAME_BYTES_MAX: usize = 48;
@@ -194,7 +194,7 @@ impl<'a> AccessTokens<'a> {
 
     fn all(self, after: Option<&str>) -> impl Iterator<Item = AccessToken> {
         let now_ms = self.0.wall_ms();
-        self.0.documents(TOKENS, after).filter_map(move |(id, shown)| Some(parse(&id, shown, now_ms)?.0))
+        self.0.documents(TOKENS, after).filter_map(move |(id, resolved)| Some(parse(&id, resolved, now_ms)?.0))
     }
 
     /// Makes room for a new token.
@@ -259,8 +259,8 @@ impl Grant {
 const CREATED_AHEAD_MS_MAX: u64 = 86_400_000;
 
 /// Returns `None` if the document is not a valid token. Such a document gives no access.
-fn parse(id: &str, shown: Shown, now_ms: u64) -> Option<(AccessToken, blake3::Hash)> {
-    let mut fields = shown.view.fields;
+fn parse(id: &str, resolved: ResolvedDocument, now_ms: u64) -> Option<(AccessToken, blake3::Hash)> {
+    let mut fields = resolved.view.fields;
     let grant: Grant = serde_json::from_value(fields.remove("grant")?).ok()?;
     let state = match grant.expires_ms {
         _ if fields.get(REVOKED) != Some(&json!(false)) => TokenState::Revoked,

@@ -214,7 +214,7 @@ impl Advisor {
     fn decisions(&self) -> (usize, Vec<Recorded>) {
         let (mut count, mut kept) = (0, Vec::new());
         let documents = self.node.documents(COLLECTION, None).take(DOCUMENTS_MAX);
-        for recorded in documents.filter_map(|(_, shown)| self.recorded(&shown.view.fields)) {
+        for recorded in documents.filter_map(|(_, resolved)| self.recorded(&resolved.view.fields)) {
             count += 1;
             kept.push(recorded);
             if kept.len() >= 2 * DECISIONS_MAX {

@@ -20,7 +20,7 @@ use serde_json::{Map, Value as Json};
 use super::filtered::FilterEvent;
 use super::find::{FindError, Paging, Query};
 use super::idempotency::{IdempotencyError, IdempotencyKey};
-use super::read::Shown;
+use super::read::ResolvedDocument;
 use super::watch::WatchError;
 use super::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
 #[cfg(doc)]
@@ -115,13 +115,13 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     /// Returns the document as this node knows it, or `None` if it does not exist. Expired fields (`ttl_ms`) keep their
     /// last values. [`Collection::expired`] lists these fields.
     pub fn get(&self, id: &str) -> Result<Option<T>, CollectionError> {
-        let shown = self.node.read(&self.address(id)?)?.document;
-        shown.map(|shown| decode(id, shown)).transpose()
+        let resolved = self.node.read(&self.address(id)?)?.document;
+        resolved.map(|resolved| decode(id, resolved)).transpose()
     }
 
     /// Lists the expired fields of a document. A field expires if nobody writes it within its time to live.
     pub fn expired(&self, id: &str) -> Result<Vec<String>, CollectionError> {
-        Ok(self.node.read(&self.address(id)?)?.document.map(|shown| shown.expired).unwrap_or_default())
+        Ok(self.node.read(&self.address(id)?)?.document.map(|resolved| resolved.expired).unwrap_or_default())
     }
 
     /// Creates or replaces the document.
@@ -132,10 +132,10 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     /// Reads the document, passes it to the function `change`, and writes the result. If another writer on this node
     /// changes the document first, the function runs again.
     pub async fn update(&self, id: &str, mut change: impl FnMut(&mut T)) -> Result<Receipt, CollectionError> {
-        let change = |shown: Option<Shown>| {
-            let shown = shown.ok_or_else(|| CollectionError::NotFound { id: id.to_owned() })?;
-            let mut fields = shown.view.fields.clone();
-            let mut value = decode(id, shown)?;
+        let change = |resolved: Option<ResolvedDocument>| {
+            let resolved = resolved.ok_or_else(|| CollectionError::NotFound { id: id.to_owned() })?;
+            let mut fields = resolved.view.fields.clone();
+            let mut value = decode(id, resolved)?;
             // Keep only the fields that `T` does not have. So `change` can also remove a field.
             let known = encode(id, &value)?;
             let schema = self.node.schema_of(&self.name);
@@ -172,7 +172,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     pub fn list(&self) -> Result<Vec<(String, T)>, CollectionError> {
         self.node.if_intact(|| {
             let documents = self.node.documents(&self.name, None);
-            documents.map(|(id, shown)| decode(&id, shown).map(|value| (id, value))).collect()
+            documents.map(|(id, resolved)| decode(&id, resolved).map(|value| (id, value))).collect()
         })?
     }
 
@@ -186,8 +186,8 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         while found.len() < limit {
             query.limit = Some(limit - found.len());
             let page = self.node.find(&self.name, &query, Paging { after, ..Paging::default() }).await?;
-            for (id, shown) in page.items {
-                found.push(decode(&id, shown).map(|value| (id, value))?);
+            for (id, resolved) in page.items {
+                found.push(decode(&id, resolved).map(|value| (id, value))?);
             }
             // An age such as `-2h` names a later moment on each page.
             if let (Some(at), Some(coverage)) = (query.at.as_mut().filter(|at| **at != Moment::Now), page.coverage) {
@@ -216,7 +216,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         let changes = self.node.watch(&format!("{}/", self.name), None)?;
         Ok(changes.map(|change| {
             let id = change.address.id().to_owned();
-            let value = change.document.map(|shown| decode(&id, shown)).transpose();
+            let value = change.document.map(|resolved| decode(&id, resolved)).transpose();
             (id, value)
         }))
     }
@@ -242,8 +242,8 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 }
 
-fn decode<T: DeserializeOwned>(id: &str, shown: Shown) -> Result<T, CollectionError> {
-    serde_json::from_value(Json::Object(shown.view.fields))
+fn decode<T: DeserializeOwned>(id: &str, resolved: ResolvedDocument) -> Result<T, CollectionError> {
+    serde_json::from_value(Json::Object(resolved.view.fields))
         .map_err(|cause| CollectionError::Shape { id: id.to_owned(), cause })
 }
 

@@ -129,7 +129,7 @@ impl DataNode {
 }
 
 pub(crate) fn fields_here(node: &DataNode, address: &Address) -> Map<String, Json> {
-    node.read(address).ok().and_then(|read| read.document).map(|shown| shown.view.fields).unwrap_or_default()
+    node.read(address).ok().and_then(|read| read.document).map(|resolved| resolved.view.fields).unwrap_or_default()
 }
 
 /// Restores the fields that are not in `stays`. If a field does not accept an older value, it is added to `stays`.
@@ -144,7 +144,7 @@ pub(crate) async fn write_back(
     let mut tries = 0;
     while tries < TRIES_MAX {
         let here = node.read(address)?.document;
-        let (etag, here) = here.map_or_else(Default::default, |shown| (Some(shown.etag), shown.view.fields));
+        let (etag, here) = here.map_or_else(Default::default, |resolved| (Some(resolved.etag), resolved.view.fields));
         if expected.is_some_and(|expected| has_changed(address, stays, expected, &here)) {
             break;
         }

@@ -143,7 +143,7 @@ impl Writer<'_> {
     }
 
     fn fields_of(&self, copy: &Document) -> Fields {
-        show_copy(self.node, self.address.as_str(), copy).map(|shown| shown.view.fields).unwrap_or_default()
+        show_copy(self.node, self.address.as_str(), copy).map(|resolved| resolved.view.fields).unwrap_or_default()
     }
 }
 

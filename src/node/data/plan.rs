@@ -11,7 +11,7 @@ use serde_json::{Map, Value as Json};
 
 use super::conflicts::COLLECTION;
 
-use super::read::{Copied, Shown, show};
+use super::read::{Copied, ResolvedDocument, show};
 use super::write::{DocumentWrite, IfMatch, Missing, WriteBody, WriteError};
 use crate::data::DataNode;
 
@@ -76,7 +76,7 @@ impl<'a> Before<'a> {
     }
 
     /// The document as readers see it.
-    fn shown(&self) -> Option<Shown> {
+    fn shown(&self) -> Option<ResolvedDocument> {
         match self.source {
             Source::Here(replica, name, now) => show(replica, name, replica.state().document(name)?, now),
             Source::Copied(node, copied) => node.show_copied(copied?, node.now()),
@@ -117,7 +117,7 @@ pub(crate) fn resolve(
     let read = OnceCell::new();
     let shown = || read.get_or_init(|| before.shown()).as_ref();
     let exists = before.exists || earlier == Earlier::Written;
-    let etag = || shown().map(|shown| shown.etag.clone());
+    let etag = || shown().map(|resolved| resolved.etag.clone());
     let meets = match &write.if_match {
         None => true,
         Some(IfMatch::Any) => exists,
@@ -133,7 +133,7 @@ pub(crate) fn resolve(
     let refused = |reason: String| WriteError::Patch { index, reason: format!("{address}: {reason}") };
     let body = match write.body.clone() {
         WriteBody::Put(fields) if exists && address.collection() == vms::COLLECTION => {
-            WriteBody::Put(vms::put_over(fields, shown().map_or(&Map::new(), |shown| &shown.view.fields)))
+            WriteBody::Put(vms::put_over(fields, shown().map_or(&Map::new(), |resolved| &resolved.view.fields)))
         }
         body => body,
     };
@@ -162,7 +162,7 @@ pub(crate) fn resolve(
     };
     let view = match read.into_inner() {
         _ if create && earlier == Earlier::Deleted => None,
-        Some(shown) => shown.map(|shown| shown.view),
+        Some(shown) => shown.map(|resolved| resolved.view),
         None => before.named_by(&patch).or_else(|| Some(before.shown()?.view)),
     };
     Revision::new(patch, view, before.schema, write.diff).map(Write::Revision).map_err(|error| match error {

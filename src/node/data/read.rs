@@ -25,10 +25,10 @@ use crate::{Broken, SessionToken};
 /// The maximum stored size of all documents in one list. The whole list is read into memory.
 const LISTING_BYTES_MAX: usize = 16 << 20;
 
-/// A document as this node reads it.
+/// A document as this node reads it: each field has the value that its type or its resolver chooses.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
-pub struct Shown {
+pub struct ResolvedDocument {
     /// The fields and their siblings.
     pub view: DocumentView,
     /// A hash of the content, as 16 hex digits. Nodes with the same content have the same etag.
@@ -43,12 +43,12 @@ pub struct Shown {
 #[derive(Debug, Clone)]
 pub struct Read {
     /// `None` if the document was deleted or is unknown to this node.
-    pub document: Option<Shown>,
+    pub document: Option<ResolvedDocument>,
     /// Covers all writes to the document that this node has.
     pub token: SessionToken,
 }
 
-impl Shown {
+impl ResolvedDocument {
     /// True if a field has a time to live and has not expired.
     pub fn is_current(&self, field: &str) -> bool {
         self.view.ttl_ms.contains_key(field) && !self.expired.iter().any(|expired| expired == field)
@@ -56,7 +56,7 @@ impl Shown {
 }
 
 /// Documents with their ids, and the id after which the next page starts.
-pub type Listed = (Vec<(String, Shown)>, Option<String>);
+pub type Listed = (Vec<(String, ResolvedDocument)>, Option<String>);
 
 /// This node lacks writes that the session has seen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -95,7 +95,7 @@ enum Stop {
 
 /// The documents that a list request has collected.
 struct Page {
-    shown: Vec<(String, Shown)>,
+    resolved: Vec<(String, ResolvedDocument)>,
     limit: usize,
     /// The size of these documents, as stored.
     bytes: usize,
@@ -104,13 +104,13 @@ struct Page {
 
 impl Page {
     fn is_full(&self) -> bool {
-        self.shown.len() >= self.limit || self.bytes >= self.bytes_max
+        self.resolved.len() >= self.limit || self.bytes >= self.bytes_max
     }
 
-    fn push(&mut self, name: &str, document: &Document, shown: Option<Shown>) {
-        let Some(shown) = shown else { return };
+    fn push(&mut self, name: &str, document: &Document, resolved: Option<ResolvedDocument>) {
+        let Some(resolved) = resolved else { return };
         self.bytes += document.live_bytes();
-        self.shown.push((name.to_owned(), shown));
+        self.resolved.push((name.to_owned(), resolved));
     }
 }
 
@@ -129,7 +129,7 @@ impl DataNode {
     }
 
     /// Reads a copied document without the lock, so that writers do not wait.
-    pub(crate) fn show_copied(&self, copied: &Copied, now: Now) -> Option<Shown> {
+    pub(crate) fn show_copied(&self, copied: &Copied, now: Now) -> Option<ResolvedDocument> {
         let Copied { name, document, schema_hash, replica_table, .. } = copied;
         let read = || Some((copied.merged()?, document::etag(document, replica_table)));
         let (merged, entries) = block_in_place(read)?;
@@ -181,7 +181,11 @@ impl DataNode {
 
     /// Iterates over the documents of a collection, sorted by id. Starts after the id `after`. The documents are read
     /// page by page, so that writers do not wait long. It ends early if the node breaks: see [`Host::if_intact`].
-    pub(crate) fn documents(&self, collection: &str, after: Option<&str>) -> impl Iterator<Item = (String, Shown)> {
+    pub(crate) fn documents(
+        &self,
+        collection: &str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = (String, ResolvedDocument)> {
         const PAGE: usize = 256;
         let (mut after, mut is_over) = (after.map(str::to_owned), false);
         let pages = std::iter::from_fn(move || {
@@ -279,7 +283,7 @@ pub fn list_within(
 ) -> Result<Listed, Broken> {
     let wanted = format!("{collection}/{prefix}");
     let mut after = after.map(|after| format!("{collection}/{after}")).filter(|after| *after >= wanted);
-    let mut page = Page { shown: Vec::new(), limit, bytes: 0, bytes_max };
+    let mut page = Page { resolved: Vec::new(), limit, bytes: 0, bytes_max };
     let has_more = loop {
         match node.if_intact(|| node.list_some(&wanted, after.as_deref(), &mut page))? {
             Stop::End => break false,
@@ -293,7 +297,7 @@ pub fn list_within(
         }
     };
     let id = |name: String| name[collection.len() + 1..].to_owned();
-    let items: Vec<_> = page.shown.into_iter().map(|(name, shown)| (id(name), shown)).collect();
+    let items: Vec<_> = page.resolved.into_iter().map(|(name, resolved)| (id(name), resolved)).collect();
     let next = items.last().filter(|_| has_more).map(|(id, _)| id.clone());
     Ok((items, next))
 }
@@ -311,13 +315,20 @@ pub(crate) fn page<T>(
 }
 
 /// A document as readers see it. `None` if it is hidden.
-pub(crate) fn show(replica: &Replica, name: &str, document: &Document, now: Now) -> Option<Shown> {
+pub(crate) fn show(replica: &Replica, name: &str, document: &Document, now: Now) -> Option<ResolvedDocument> {
     let merged = replica.documents().merged(name, document)?;
     Some(show_merged(replica, name, document, merged, held(replica, name, document), now))
 }
 
 /// Like [`show`], for a document whose fields are already merged. `held` identifies its content: see [`held`].
-fn show_merged(replica: &Replica, name: &str, document: &Document, merged: DocumentView, held: u64, now: Now) -> Shown {
+fn show_merged(
+    replica: &Replica,
+    name: &str,
+    document: &Document,
+    merged: DocumentView,
+    held: u64,
+    now: Now,
+) -> ResolvedDocument {
     let view = replica.documents().settled(name, document, merged);
     let stale =
         if view.decided.is_empty() || replica.membership().has_quorum() { Vec::new() } else { view.decided.clone() };
@@ -327,7 +338,7 @@ fn show_merged(replica: &Replica, name: &str, document: &Document, merged: Docum
     });
     // The heartbeats of a worker or an agent are not written.
     expired.retain(|field| !Presence::of(name).is_some_and(|it| it.heartbeat == field && it.is_held(replica, name)));
-    Shown { expired, etag: tag(held, &view), view, stale }
+    ResolvedDocument { expired, etag: tag(held, &view), view, stale }
 }
 
 /// A hash of the document's entries and of the schema that they are read with.

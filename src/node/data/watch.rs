@@ -17,7 +17,7 @@ use futures::stream::BoxStream;
 
 use super::conflicts::DataSources;
 use super::filtered::WATCHED_MAX;
-use super::read::{Read, Shown};
+use super::read::{Read, ResolvedDocument};
 use crate::Broken;
 #[cfg(doc)]
 use crate::Node;
@@ -62,7 +62,7 @@ pub struct Change {
     /// The name of the document.
     pub address: Address,
     /// The state of the document, which may include later changes.
-    pub document: Option<Shown>,
+    pub document: Option<ResolvedDocument>,
 }
 
 /// The reason why a watch cannot start or continue.

@@ -12,7 +12,7 @@ use folkmoot_fleet::messages::sent_by;
 use folkmoot_fleet::presence::Presence;
 
 use crate::data::DataNode;
-use crate::data::read::{Shown, show};
+use crate::data::read::{ResolvedDocument, show};
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
 use crate::fleet::presence::Heartbeat;
 
@@ -78,8 +78,8 @@ impl Agents {
 
     /// The agent as this node knows it.
     pub fn get(&self, agent: &str) -> Result<Agent, AgentError> {
-        let shown = self.node.read(&address(&self.task, agent)?)?.document;
-        shown.map(|shown| self.read(agent, &shown)).ok_or_else(|| self.not_found(agent))
+        let resolved = self.node.read(&address(&self.task, agent)?)?.document;
+        resolved.map(|resolved| self.read(agent, &resolved)).ok_or_else(|| self.not_found(agent))
     }
 
     /// The agents that this node knows, sorted by name. The list includes agents that have left.
@@ -87,7 +87,7 @@ impl Agents {
         let now = self.node.now();
         let replica = self.node.inner.replica.read_intact()?;
         let read = |(agent, name, document): (&str, &str, &Document)| {
-            show(&replica, name, document, now).map(|shown| self.read(agent, &shown))
+            show(&replica, name, document, now).map(|resolved| self.read(agent, &resolved))
         };
         Ok(self.documents(replica.state()).into_iter().filter_map(read).collect())
     }
@@ -100,10 +100,10 @@ impl Agents {
         below.filter_map(|(name, document)| Some((agent(name)?, &**name, document))).collect()
     }
 
-    fn read(&self, agent: &str, shown: &Shown) -> Agent {
-        let (fields, presence) = (&shown.view.fields, Presence::AGENT);
+    fn read(&self, agent: &str, resolved: &ResolvedDocument) -> Agent {
+        let (fields, presence) = (&resolved.view.fields, Presence::AGENT);
         let contact = address(&self.task, agent).ok().and_then(|address| self.node.state.contacts.last(&address));
-        let mut agent = Agent::of(&self.task, agent, fields, shown.is_current(presence.heartbeat));
+        let mut agent = Agent::of(&self.task, agent, fields, resolved.is_current(presence.heartbeat));
         agent.heartbeat_ms = presence.recorded_ms(fields).max(contact.map(|at| at.wall_ms));
         agent
     }
@@ -118,9 +118,9 @@ impl Agents {
         agent: &str,
         edits: impl Fn(&Agent) -> Result<Vec<Edit>, AgentError>,
     ) -> Result<Receipt, AgentError> {
-        let change = |shown: Option<Shown>| {
-            let shown = shown.ok_or_else(|| self.not_found(agent))?;
-            Ok(WriteBody::Edits(edits(&self.read(agent, &shown))?))
+        let change = |resolved: Option<ResolvedDocument>| {
+            let resolved = resolved.ok_or_else(|| self.not_found(agent))?;
+            Ok(WriteBody::Edits(edits(&self.read(agent, &resolved))?))
         };
         self.node.change(&address(&self.task, agent)?, Missing::Refuse, Durability::Local, change).await
     }

@@ -44,7 +44,8 @@ impl Capacities {
     pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Capacity>, Option<String>), CapacityError> {
         let (items, next) = self.0.host.list(COLLECTION, "", after, limit)?;
         let items = items.iter();
-        let read = items.map(|(worker, shown)| Capacity::of(worker, &shown.view.fields, !shown.stale.is_empty()));
+        let read =
+            items.map(|(worker, resolved)| Capacity::of(worker, &resolved.view.fields, !resolved.stale.is_empty()));
         Ok((read.filter_map(Result::ok).collect(), next))
     }
 

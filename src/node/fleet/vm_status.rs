@@ -49,7 +49,7 @@ impl Vms {
     fn all_statuses(&self, after: Option<&str>) -> impl Iterator<Item = Vm> {
         let mut hosts = Hosts::of(&self.0.host);
         let documents = self.0.host.documents(vms::COLLECTION, after);
-        documents.map(move |(id, shown)| hosts.status(self.0.vm(&id, &shown.view.fields, shown.stale)))
+        documents.map(move |(id, resolved)| hosts.status(self.0.vm(&id, &resolved.view.fields, resolved.stale)))
     }
 }
 

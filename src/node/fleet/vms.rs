@@ -67,7 +67,10 @@ impl Vms {
     /// Lists the VMs that this node knows, sorted by id. Starts after the id `after`.
     pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Vm>, Option<String>), VmError> {
         let (items, next) = self.0.host.list(COLLECTION, "", after, limit)?;
-        Ok((items.into_iter().map(|(id, shown)| self.0.vm(&id, &shown.view.fields, shown.stale)).collect(), next))
+        Ok((
+            items.into_iter().map(|(id, resolved)| self.0.vm(&id, &resolved.view.fields, resolved.stale)).collect(),
+            next,
+        ))
     }
 
     /// Renews the lease until the returned guard is dropped. The guard reports when the VM must stop.

@@ -21,7 +21,7 @@ use folkmoot_fleet::workers::{
 use folkmoot_fleet::{Host, vms};
 
 use crate::data::DataNode;
-use crate::data::read::Shown;
+use crate::data::read::ResolvedDocument;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody};
 use crate::fleet::capacity::Capacities;
 use crate::fleet::presence::Heartbeat;
@@ -70,8 +70,8 @@ impl Workers {
         let (address, now_ms) = (address(id)?, self.node.wall_ms());
         self.change_limits(id, spec).await?;
         let beat = Heartbeat::new(&self.node, Presence::WORKER, &address);
-        let change = |shown: Option<Shown>| {
-            let worker = shown.map(|shown| self.worker(id, &shown));
+        let change = |resolved: Option<ResolvedDocument>| {
+            let worker = resolved.map(|resolved| self.worker(id, &resolved));
             Ok(WriteBody::Edits(beat.count(register(worker.as_ref(), spec, now_ms)?)))
         };
         self.node.change(&address, Missing::Create, Durability::Local, change).await
@@ -130,9 +130,9 @@ impl Workers {
     /// heartbeat. The call does not wait for the disk, because the next values replace lost ones.
     pub async fn publish(&self, id: &str, values: &BTreeMap<String, Option<f64>>) -> Result<Receipt, WorkerError> {
         let now_ms = self.node.wall_ms();
-        let change = |shown: Option<Shown>| {
-            let shown = shown.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
-            Ok(WriteBody::Edits(metrics::publish(&shown.view.fields, values, now_ms)?))
+        let change = |resolved: Option<ResolvedDocument>| {
+            let resolved = resolved.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
+            Ok(WriteBody::Edits(metrics::publish(&resolved.view.fields, values, now_ms)?))
         };
         self.node.change(&address(id)?, Missing::Refuse, Durability::Memory, change).await
     }
@@ -147,7 +147,8 @@ impl Workers {
     /// Gives a worker no new tasks, VMs or reservations. It keeps those that it has: see [`Workers::work`].
     pub async fn drain(&self, id: &str) -> Result<Receipt, WorkerError> {
         // A host without a node is known only through its workers.
-        let is_on_it = |(name, shown): (String, Shown)| self.worker(&name, &shown).hosts().any(|host| host == id);
+        let is_on_it =
+            |(name, resolved): (String, ResolvedDocument)| self.worker(&name, &resolved).hosts().any(|host| host == id);
         if self.get(id).is_err() && self.node.documents(COLLECTION, None).any(is_on_it) {
             note_worker(&self.node, Contact { worker: id, host: None, may_write: true });
         }
@@ -174,8 +175,8 @@ impl Workers {
             .node
             .look(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(self.node.now()));
         let (mut names, mut tasks) = (BTreeSet::new(), BTreeSet::new());
-        for (name, shown) in self.node.documents(COLLECTION, None) {
-            let worker = self.worker(&name, &shown);
+        for (name, resolved) in self.node.documents(COLLECTION, None) {
+            let worker = self.worker(&name, &resolved);
             if name == id || worker.hosts().any(|host| host == id) {
                 // A dead worker never corrects its last report.
                 if worker.alive {
@@ -186,8 +187,8 @@ impl Workers {
             }
         }
         // A VM may still run after its lease has ended. It counts until its worker reports the stop.
-        let vms = self.node.documents(vms::COLLECTION, None).filter(|(id, shown)| {
-            let vm = vms::Vm::of(id, &shown.view.fields, Vec::new());
+        let vms = self.node.documents(vms::COLLECTION, None).filter(|(id, resolved)| {
+            let vm = vms::Vm::of(id, &resolved.view.fields, Vec::new());
             vm.host.iter().chain(&vm.running_on).any(|host| names.contains(host))
         });
         let drained = self.withheld(id).is_some();
@@ -202,21 +203,21 @@ impl Workers {
 
     /// The worker as this node knows it.
     pub fn get(&self, id: &str) -> Result<Worker, WorkerError> {
-        let shown = self.node.read(&address(id)?)?.document;
-        shown
-            .map(|shown| self.with_metrics(self.with_claims(id, &shown), &shown))
+        let resolved = self.node.read(&address(id)?)?.document;
+        resolved
+            .map(|resolved| self.with_metrics(self.with_claims(id, &resolved), &resolved))
             .ok_or_else(|| WorkerError::NotFound(id.to_owned()))
     }
 
     /// Reads a worker from its document. The worker is alive while a node gets its heartbeats.
-    fn worker(&self, id: &str, shown: &Shown) -> Worker {
-        worker_of(id, &shown.view.fields, shown.is_current("heartbeat"))
+    fn worker(&self, id: &str, resolved: &ResolvedDocument) -> Worker {
+        worker_of(id, &resolved.view.fields, resolved.is_current("heartbeat"))
     }
 
     /// Reads a worker, with its claims, its limits and the drain of its host. Like `with_metrics`, this locks the
     /// replica.
-    fn with_claims(&self, id: &str, shown: &Shown) -> Worker {
-        let (mut worker, claimed) = (self.worker(id, shown), self.claimed_by(id));
+    fn with_claims(&self, id: &str, resolved: &ResolvedDocument) -> Worker {
+        let (mut worker, claimed) = (self.worker(id, resolved), self.claimed_by(id));
         // With a long lease, minutes can pass between two requests of a busy worker.
         worker.alive |= worker.automatic && !claimed.is_empty();
         worker.running_tasks.extend(claimed);
@@ -238,11 +239,11 @@ impl Workers {
     }
 
     /// Locks the replica, so a write must not call it while it plans its edits.
-    fn with_metrics(&self, mut worker: Worker, shown: &Shown) -> Worker {
+    fn with_metrics(&self, mut worker: Worker, resolved: &ResolvedDocument) -> Worker {
         let contact = address(&worker.id).ok().and_then(|address| self.node.state.contacts.last(&address));
         worker.heartbeat_ms = worker.heartbeat_ms.max(contact.map(|at| at.wall_ms));
         self.node.look(|replica| {
-            worker.metrics = metrics::read(replica, &worker.id, &shown.view.fields, self.node.now());
+            worker.metrics = metrics::read(replica, &worker.id, &resolved.view.fields, self.node.now());
             measured::add_to(&mut worker, replica, self.node.now());
         });
         worker
@@ -258,13 +259,13 @@ impl Workers {
     ) -> Result<(Vec<Worker>, Option<String>), WorkerError> {
         Ok(self.node.if_intact(|| {
             let (mut found, mut last) = (Vec::new(), after.map(str::to_owned));
-            for (scanned, (id, shown)) in self.node.documents(COLLECTION, after).enumerate() {
-                let worker = self.with_claims(&id, &shown);
+            for (scanned, (id, resolved)) in self.node.documents(COLLECTION, after).enumerate() {
+                let worker = self.with_claims(&id, &resolved);
                 let is_wanted = filter.wants(&worker) && !self.has_expired(&worker);
                 if scanned == SCANNED_MAX || is_wanted && found.len() == limit {
                     return (found, last);
                 }
-                found.extend(is_wanted.then(|| self.with_metrics(worker, &shown)));
+                found.extend(is_wanted.then(|| self.with_metrics(worker, &resolved)));
                 last = Some(id);
             }
             (found, None)
@@ -302,8 +303,8 @@ impl Workers {
     pub fn counts(&self) -> Result<BTreeMap<&'static str, u64>, WorkerError> {
         Ok(self.node.if_intact(|| {
             let mut counts: BTreeMap<_, _> = STATES.into_iter().map(|state| (state, 0)).collect();
-            for (id, shown) in self.node.documents(COLLECTION, None).take(SCANNED_MAX) {
-                let worker = self.with_claims(&id, &shown);
+            for (id, resolved) in self.node.documents(COLLECTION, None).take(SCANNED_MAX) {
+                let worker = self.with_claims(&id, &resolved);
                 *counts.entry(worker.state()).or_default() += u64::from(!self.has_expired(&worker));
             }
             counts
@@ -313,8 +314,8 @@ impl Workers {
     /// The resources that VMs and other reservations use on each worker.
     fn taken(&self) -> BTreeMap<String, Resources> {
         let (vms, mut taken) = (Vms::of(&self.node), BTreeMap::<String, Resources>::new());
-        for (id, shown) in self.node.documents(vms::COLLECTION, None).take(SCANNED_MAX) {
-            let vm = vms.0.vm(&id, &shown.view.fields, shown.stale);
+        for (id, resolved) in self.node.documents(vms::COLLECTION, None).take(SCANNED_MAX) {
+            let vm = vms.0.vm(&id, &resolved.view.fields, resolved.stale);
             if let (true, Some(host), Some(size)) = (vm.is_held(), vm.host, vm.size) {
                 taken.entry(host).or_default().add(&size.into());
             }
@@ -332,9 +333,9 @@ impl Workers {
         id: &str,
         edits: impl Fn(&Worker) -> Result<Vec<Edit>, WorkerError>,
     ) -> Result<Receipt, WorkerError> {
-        let change = |shown: Option<Shown>| {
-            let shown = shown.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
-            Ok(WriteBody::Edits(edits(&self.worker(id, &shown))?))
+        let change = |resolved: Option<ResolvedDocument>| {
+            let resolved = resolved.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
+            Ok(WriteBody::Edits(edits(&self.worker(id, &resolved))?))
         };
         self.node.change(&address(id)?, Missing::Refuse, Durability::Local, change).await
     }

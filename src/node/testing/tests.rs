@@ -10,7 +10,7 @@ use crate::Node;
 use crate::data::past::tests::put;
 
 fn get(node: &Node, name: &str) -> Option<Value> {
-    node.read(&name.parse().unwrap()).unwrap().document.map(|shown| Value::Object(shown.view.fields))
+    node.read(&name.parse().unwrap()).unwrap().document.map(|resolved| Value::Object(resolved.view.fields))
 }
 
 /// The lines of the failure, with `T` for each time.

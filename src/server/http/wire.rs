@@ -4,7 +4,7 @@ pub(crate) use folkmoot_contract::Indexed;
 use folkmoot_contract::{Document, DroppedMessages, InboxItem, InboxMessage, Splice, Verb};
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_fleet::messages::{Delivery, OutgoingMessage, Position};
-use folkmoot_node::{DocumentWrite, IfMatch, Missing, Receipt, Shown, WriteBody};
+use folkmoot_node::{DocumentWrite, IfMatch, Missing, Receipt, ResolvedDocument, WriteBody};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -16,8 +16,8 @@ pub(crate) fn text(answer: &impl Serialize) -> String {
 }
 
 /// Fills in the parts of a [`Document`] that are the same in reads, lists and watches.
-pub(crate) fn document(id: &str, shown: Shown) -> Document {
-    let Shown { view, expired, stale, .. } = shown;
+pub(crate) fn document(id: &str, resolved: ResolvedDocument) -> Document {
+    let ResolvedDocument { view, expired, stale, .. } = resolved;
     Document {
         id: id.to_owned(),
         fields: view.fields,

@@ -103,12 +103,12 @@ pub struct Call {
     pub(super) memory: String,
     /// The clock that the MCP client sent.
     clock: SessionToken,
-    seen: Arc<Mutex<Seen>>,
+    state: Arc<Mutex<CallState>>,
 }
 
 /// The clock of all answers so far, and the first warning.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Seen {
+pub(super) struct CallState {
     pub clock: SessionToken,
     pub warning: Option<String>,
 }
@@ -116,21 +116,21 @@ pub(super) struct Seen {
 impl Call {
     /// Prepares a call through this gateway.
     pub fn new(gateway: Arc<dyn Gateway>, memory: &str, clock: SessionToken) -> Self {
-        let seen = Arc::new(Mutex::new(Seen { clock: clock.clone(), warning: None }));
-        Self { gateway, memory: memory.to_owned(), clock, seen }
+        let state = Arc::new(Mutex::new(CallState { clock: clock.clone(), warning: None }));
+        Self { gateway, memory: memory.to_owned(), clock, state }
     }
 
     /// A reason to doubt the result, for example a node that lacks the data of its cluster.
     pub fn warning(&self) -> Option<String> {
-        self.seen().warning
+        self.state().warning
     }
 
-    pub(super) fn seen(&self) -> Seen {
-        self.seen.lock().clone()
+    pub(super) fn state(&self) -> CallState {
+        self.state.lock().clone()
     }
 
     pub(super) fn warn(&self, warning: String) {
-        self.seen.lock().warning.get_or_insert(warning);
+        self.state.lock().warning.get_or_insert(warning);
     }
 
     /// `parameters` become the query. Null values are left out.
@@ -153,7 +153,7 @@ impl Call {
 
     pub(super) async fn exchange(&self, method: Method, path: String, body: Option<Value>) -> Result<Reply, Failure> {
         let reply = self.gateway.send(Request { method, path, body, clock: self.clock.clone() }).await?;
-        self.seen.lock().clock.merge(&reply.clock);
+        self.state.lock().clock.merge(&reply.clock);
         reply.warning.iter().for_each(|warning| self.warn(warning.clone()));
         Ok(reply)
     }

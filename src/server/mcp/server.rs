@@ -13,7 +13,7 @@ use rmcp::service::RequestContext;
 use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde_json::{Map, Value, json};
 
-use super::call::{Call, Failure, Gateway, Seen};
+use super::call::{Call, CallState, Failure, Gateway};
 use super::tool::{Answer, TOOLS, Tool, shown};
 use crate::http::body::JSON;
 use crate::http::query::decoded;
@@ -47,7 +47,7 @@ impl Server {
         name: &str,
         arguments: Map<String, Value>,
         context: &RequestContext<RoleServer>,
-    ) -> Result<(Result<Answer, Failure>, Seen), ErrorData> {
+    ) -> Result<(Result<Answer, Failure>, CallState), ErrorData> {
         let unknown = || invalid(format!("there is no tool `{}`: tools/list names all tools", shown(name)));
         let tool = Tool::named(name).ok_or_else(unknown)?;
         let call = Call::new(self.gateway.clone(), &self.memory, clock_of(context)?);
@@ -56,7 +56,7 @@ impl Server {
             // A client that has left must not keep its place in the queue of a lock.
             () = context.ct.cancelled() => Err(Failure::new("the call was cancelled. A write may have been applied")),
         };
-        Ok((outcome, call.seen()))
+        Ok((outcome, call.state()))
     }
 }
 
@@ -80,7 +80,7 @@ impl ServerHandler for Server {
         request: CallToolRequestParams,
         context: RequestContext<RoleServer>,
     ) -> Result<CallToolResponse, ErrorData> {
-        let (outcome, seen) = self.run(&request.name, request.arguments.unwrap_or_default(), &context).await?;
+        let (outcome, state) = self.run(&request.name, request.arguments.unwrap_or_default(), &context).await?;
         let mut result = match outcome {
             Ok(Answer { text, json }) => {
                 let mut result = CallToolResult::success(vec![ContentBlock::text(text)]);
@@ -89,8 +89,8 @@ impl ServerHandler for Server {
             }
             Err(failure) => CallToolResult::error(vec![ContentBlock::text(failure.message)]),
         };
-        result.content.extend(seen.warning.map(|warning| ContentBlock::text(format!("warning: {warning}"))));
-        result.meta = Some(meta(&seen.clock));
+        result.content.extend(state.warning.map(|warning| ContentBlock::text(format!("warning: {warning}"))));
+        result.meta = Some(meta(&state.clock));
         Ok(result.into())
     }
 
@@ -128,13 +128,13 @@ impl ServerHandler for Server {
                 return Err(not_found(message));
             }
         };
-        let (outcome, seen) = self.run(tool, arguments, &context).await?;
+        let (outcome, state) = self.run(tool, arguments, &context).await?;
         let answer = outcome.map_err(|failure| match failure.is("not-found") {
             true => not_found(failure.message),
             false => ErrorData::internal_error(failure.message, None),
         })?;
         let mut result = ReadResourceResult::new(vec![ResourceContents::text(answer.text, uri).with_mime_type(JSON)]);
-        result.meta = Some(meta(&seen.clock));
+        result.meta = Some(meta(&state.clock));
         Ok(result.into())
     }
 }

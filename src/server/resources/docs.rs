@@ -10,7 +10,9 @@ use folkmoot_core::document::Address;
 use folkmoot_core::document::address::{ID_BYTES_MAX, check_collection};
 use folkmoot_node::data::read::{list_within, read_with};
 use folkmoot_node::data::write::decided_receipt;
-use folkmoot_node::{Decision, DocumentWrite, IfMatch, Missing, Read, Receipt, SessionToken, Shown, WriteBody};
+use folkmoot_node::{
+    Decision, DocumentWrite, IfMatch, Missing, Read, Receipt, ResolvedDocument, SessionToken, WriteBody,
+};
 use json_patch::PatchOperation;
 use serde_json::{Map, Value};
 
@@ -156,7 +158,7 @@ fn answer_read(
 ) -> HandlerResult {
     let (if_match, if_none_match) = conditions;
     let clock = req.clock_with(&read.token);
-    let Some(shown) = read.document else {
+    let Some(resolved) = read.document else {
         if if_match.is_some() {
             let detail = format!("{address} does not exist, but If-Match requires an existing document");
             return Err(Problem::new(Kind::PreconditionFailed, detail).with("etag", Value::Null).seen(clock));
@@ -168,18 +170,19 @@ fn answer_read(
         let detail = format!("{address} does not exist on this node: {advice}");
         return Err(Problem::new(Kind::NotFound, detail).seen(clock));
     };
-    let etag = quoted(&shown.etag);
-    if if_match.is_some_and(|condition| !condition::matches(&condition, &shown.etag)) {
+    let etag = quoted(&resolved.etag);
+    if if_match.is_some_and(|condition| !condition::matches(&condition, &resolved.etag)) {
         let detail =
             format!("{address} has changed: its tag is {etag}, which If-Match does not contain. Read it again");
         return Err(Problem::new(Kind::PreconditionFailed, detail).with("etag", etag).seen(clock));
     }
     // The tag does not change when a field expires or becomes stale. So never answer 304 if there is such a field.
-    let tag_tells_all = shown.expired.is_empty() && shown.stale.is_empty();
-    let unchanged = tag_tells_all && if_none_match.is_some_and(|condition| condition::matches(&condition, &shown.etag));
+    let tag_tells_all = resolved.expired.is_empty() && resolved.stale.is_empty();
+    let unchanged =
+        tag_tells_all && if_none_match.is_some_and(|condition| condition::matches(&condition, &resolved.etag));
     let Raw(mut response) = answer_with_clock(&clock, |clock| {
         let (collection, clock) = (Some(address.collection().to_owned()), Some(clock.to_owned()));
-        (!unchanged).then(|| Document { collection, clock, ..wire::document(address.id(), shown) })
+        (!unchanged).then(|| Document { collection, clock, ..wire::document(address.id(), resolved) })
     });
     if unchanged {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
@@ -266,7 +269,7 @@ async fn list(req: ApiRequest) -> HandlerResult {
 /// The contents of a [`Listing`], before it is cut to its size.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
-    pub items: Vec<(String, Shown)>,
+    pub items: Vec<(String, ResolvedDocument)>,
     /// For each item, the value of `next` if the page ends with it.
     pub after_items: Vec<String>,
     pub next: Option<String>,
@@ -283,9 +286,9 @@ fn page(Page { items, after_items, next, coverage, findings }: Page, clock: &Ses
     let items_bytes_max = share.len.saturating_sub(wire::text(&rest).len() + 2 * ID_BYTES_MAX);
     let mut body = String::from(ITEMS_START);
     let mut last: Option<String> = None;
-    for ((id, shown), after) in items.into_iter().zip(after_items) {
-        let etag = has_etags.then(|| quoted(&shown.etag));
-        let item = wire::text(&Document { etag, ..wire::document(&id, shown) });
+    for ((id, resolved), after) in items.into_iter().zip(after_items) {
+        let etag = has_etags.then(|| quoted(&resolved.etag));
+        let item = wire::text(&Document { etag, ..wire::document(&id, resolved) });
         if last.is_some() && body.len() + item.len() > items_bytes_max {
             rest.next = last;
             break;

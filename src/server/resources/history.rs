@@ -78,16 +78,16 @@ pub(crate) fn moment(req: &ApiRequest, parameter: &Parameter) -> HandlerResult<O
 pub(crate) async fn read(req: &ApiRequest, at: &Moment) -> HandlerResult {
     let address = req.address()?;
     req.wait_for_others().await?;
-    let (shown, coverage) = req.node.history().read(&address, at).await?;
+    let (resolved, coverage) = req.node.history().read(&address, at).await?;
     let clock = req.clock_now();
-    let Some(shown) = shown else {
+    let Some(resolved) = resolved else {
         let mut detail = vec![format!("{address} was not found at {}", coverage.at)];
         detail.extend(coverage.warnings());
         detail.push(format!("`folkmoot history {address}` lists its versions"));
         return Err(Problem::new(Kind::NotFound, detail.join("; ")).with("coverage", json!(coverage)).seen(clock));
     };
     let (collection, coverage) = (Some(address.collection().to_owned()), Some(Box::new(coverage)));
-    let document = wire::document(address.id(), shown);
+    let document = wire::document(address.id(), resolved);
     Ok(answer(&clock, &Document { collection, clock: Some(clock.to_string()), coverage, ..document }))
 }
 
@@ -95,7 +95,7 @@ pub(crate) async fn list(req: &ApiRequest, prefix: &str, at: &Moment) -> Handler
     req.wait_for_others().await?;
     let PastPage { items, next, coverage } =
         req.node.history().list(req.name(), prefix, req.params.after(), req.params.limit(), at).await?;
-    let items = items.into_iter().map(|(id, shown)| wire::document(&id, shown)).collect();
+    let items = items.into_iter().map(|(id, resolved)| wire::document(&id, resolved)).collect();
     let clock = req.clock_now();
     let (coverage, findings) = (Some(coverage), Findings::default());
     Ok(answer(&clock, &Listing { items, next, clock: clock.to_string(), coverage, findings }))

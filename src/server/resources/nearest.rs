@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::body::HttpBody;
 use folkmoot_contract::{Document, NearestQuery, Neighbour, Neighbours, Role};
 use folkmoot_core::document::address::check_collection;
-use folkmoot_node::Shown;
+use folkmoot_node::ResolvedDocument;
 use folkmoot_node::data::find::Nearest;
 use serde_json::{Map, Value};
 
@@ -42,7 +42,7 @@ async fn nearest(req: ApiRequest) -> HandlerResult {
     let _permit = find::enter(&req).await?;
     let Nearest { items, warning } = knowledge_of(&req).nearest(req.name(), query).await?;
     req.caller.check_current(&req.node)?;
-    let items = items.into_iter().map(|(score, id, shown)| Neighbour { score, document: listed(&id, shown) });
+    let items = items.into_iter().map(|(score, id, resolved)| Neighbour { score, document: listed(&id, resolved) });
     let mut answer = answer(&req.clock_now(), &Neighbours { items: items.collect(), warning: lacks_data.or(warning) });
 
     // Other answers to a POST are sent even if no memory is left, because they report a write.
@@ -53,6 +53,6 @@ async fn nearest(req: ApiRequest) -> HandlerResult {
     Ok(answer)
 }
 
-fn listed(id: &str, shown: Shown) -> Document {
-    Document { etag: Some(condition::quoted(&shown.etag)), ..wire::document(id, shown) }
+fn listed(id: &str, resolved: ResolvedDocument) -> Document {
+    Document { etag: Some(condition::quoted(&resolved.etag)), ..wire::document(id, resolved) }
 }

@@ -18,7 +18,7 @@ use folkmoot_node::data::filtered::{Interest, watch_interest};
 use folkmoot_node::data::find::{FindError, check_filter};
 use folkmoot_node::data::past::{PastChange, replay_of};
 use folkmoot_node::data::watch::watch_of;
-use folkmoot_node::{Change, FilterEvent, Moment, Node, Position, Shown, WatchError, WatchEvent};
+use folkmoot_node::{Change, FilterEvent, Moment, Node, Position, ResolvedDocument, WatchError, WatchEvent};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 use serde::Serialize;
@@ -329,9 +329,9 @@ impl AsRef<[u8]> for Unsent {
 }
 
 /// A live change has a position, and a replayed change has a time.
-fn event(address: &Address, document: Option<Shown>, id: Option<Position>, at: Option<Time>) -> String {
+fn event(address: &Address, document: Option<ResolvedDocument>, id: Option<Position>, at: Option<Time>) -> String {
     let (collection, position) = (address.collection().to_owned(), id.map(|id| id.to_string()).unwrap_or_default());
-    match document.map(|shown| wire::document(address.id(), shown)) {
+    match document.map(|resolved| wire::document(address.id(), resolved)) {
         Some(document) => named("put", id, &DocumentPut { collection, document, at, position }),
         None => named("delete", id, &DocumentDeleted { collection, id: address.id().to_owned(), at, position }),
     }

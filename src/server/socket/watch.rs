@@ -7,7 +7,7 @@ use folkmoot_contract::{DocumentDeleted, DocumentPut, Replay, Subscribe, Subscri
 use folkmoot_core::document::Address;
 use folkmoot_node::data::past::{PastChange, PastError, replay_of};
 use folkmoot_node::data::watch::watch_of;
-use folkmoot_node::{Change, Moment, Node, Position, Shown, WatchError, WatchEvent};
+use folkmoot_node::{Change, Moment, Node, Position, ResolvedDocument, WatchError, WatchEvent};
 use futures::StreamExt;
 
 use super::feed::Events;
@@ -125,9 +125,14 @@ impl fmt::Display for ReplayPosition {
     }
 }
 
-fn event(address: &Address, document: Option<Shown>, at: Option<Time>, position: String) -> SubscriptionEvent {
+fn event(
+    address: &Address,
+    document: Option<ResolvedDocument>,
+    at: Option<Time>,
+    position: String,
+) -> SubscriptionEvent {
     let (collection, id) = (address.collection().to_owned(), address.id());
-    match document.map(|shown| wire::document(id, shown)) {
+    match document.map(|resolved| wire::document(id, resolved)) {
         Some(document) => SubscriptionEvent::Put(DocumentPut { collection, document, at, position }),
         None => SubscriptionEvent::Delete(DocumentDeleted { collection, id: id.to_owned(), at, position }),
     }

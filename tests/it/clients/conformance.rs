@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use folkmoot_client::address::Address;
 use folkmoot_client::{
-    AttemptFailed, Backoff, Body, Change, Client, LockOptions, Pending, Session, SessionError, SessionOptions, Target,
-    Terms, Trust, WorkOptions, WriteOptions,
+    AttemptFailed, Backoff, Body, Change, Client, LockOptions, Pending, RequestOptions, Session, SessionError,
+    SessionOptions, Target, Trust, WorkOptions, WriteOptions,
 };
 use folkmoot_contract::base::task_state::TaskState;
 use folkmoot_contract::base::tasks::TaskSpec;
@@ -143,8 +143,9 @@ type Started = BoxFuture<'static, Result<Value, SessionError>>;
 
 /// Queues a write at once, so that the writes keep the order of the commands.
 fn start(session: Session, command: Value) -> Started {
-    let terms = Terms { if_match: command["if_match"].as_str().map(str::to_owned), ..Terms::default() };
-    let options = WriteOptions { upsert: command["upsert"] == true, terms, ..WriteOptions::default() };
+    let request =
+        RequestOptions { if_match: command["if_match"].as_str().map(str::to_owned), ..RequestOptions::default() };
+    let options = WriteOptions { upsert: command["upsert"] == true, request, ..WriteOptions::default() };
     let session = session.with_priority(command["priority"].as_str().unwrap_or("normal").parse().unwrap());
     match text(&command, "do") {
         "put" => queued(session.put(&address(&command), command["fields"].as_object().unwrap().clone(), &options)),

@@ -94,7 +94,7 @@ impl Run<'_> {
     /// The fields and the siblings of each matching document.
     fn scan(&self) -> BTreeMap<String, Value> {
         let documents = self.node.list(&self.collection, "", None, 100).unwrap().0.into_iter();
-        let documents = documents.map(|(id, shown)| (id, json!([shown.view.fields, shown.view.siblings])));
+        let documents = documents.map(|(id, resolved)| (id, json!([resolved.view.fields, resolved.view.siblings])));
         documents.filter(|(_, state)| state[0]["n"].as_u64().is_some_and(|n| n > 4)).collect()
     }
 

@@ -19,7 +19,7 @@ use serde_json::Value as Json;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{CHANGES, CellChange, Cells};
-use crate::crdt::field::{Seen, state_of};
+use crate::crdt::field::{TypedCell, state_of};
 use crate::crdt::plan::Plan;
 use crate::crdt::{Change, FieldKind, Live, State, Value, json, text};
 
@@ -44,7 +44,7 @@ fn is_of_older_value(id: u64) -> bool {
 }
 
 /// The ids that a new edit depends on.
-pub(super) fn known(seen: &[Seen<'_>], kind: FieldKind) -> BTreeSet<u64> {
+pub(super) fn known(seen: &[TypedCell<'_>], kind: FieldKind) -> BTreeSet<u64> {
     let (generations, ties) = (state_of(seen, kind, GENERATIONS), state_of(seen, kind, TIES));
     generations
         .live
@@ -55,19 +55,19 @@ pub(super) fn known(seen: &[Seen<'_>], kind: FieldKind) -> BTreeSet<u64> {
 }
 
 /// The id of the value that the field has in other types than `kind`.
-pub(super) fn of_older_value(seen: &[Seen<'_>], kind: FieldKind) -> Option<u64> {
+pub(super) fn of_older_value(seen: &[TypedCell<'_>], kind: FieldKind) -> Option<u64> {
     let entries = seen.iter().filter(|cell| cell.kind != kind).flat_map(|cell| &cell.state.live);
     let hashes = entries.map(|entry| xxh3_64_with_seed(&entry.replica.to_bytes(), entry.dot.seq()));
     hashes.reduce(u64::wrapping_add).map(|id| id | 1)
 }
 
 /// True if this cell has the ties of a value. Call [`hide`] before you read such a value.
-pub fn has_ties(cell: &Seen<'_>) -> bool {
+pub fn has_ties(cell: &TypedCell<'_>) -> bool {
     cell.kind.is_collaborative() && cell.sub == TIES
 }
 
 /// Hides the edits whose generations were removed, and an older value that the edits contain.
-pub fn hide(seen: &mut [Seen<'_>], kind: FieldKind) {
+pub fn hide(seen: &mut [TypedCell<'_>], kind: FieldKind) {
     let ties = state_of(seen, kind, TIES).live;
     let generations: BTreeSet<u64> = state_of(seen, kind, GENERATIONS).live.iter().flat_map(ids).collect();
     let older = of_older_value(seen, kind);
@@ -88,7 +88,7 @@ pub fn hide(seen: &mut [Seen<'_>], kind: FieldKind) {
 /// Adds a generation or a tie with these ids to `changes`. Removes the ties of writers that have no entry left.
 pub(super) fn tie(
     plan: &Plan<'_>,
-    seen: &[Seen<'_>],
+    seen: &[TypedCell<'_>],
     kind: FieldKind,
     mut ids: BTreeSet<u64>,
     writes_generation: bool,
@@ -116,7 +116,7 @@ pub(super) fn tie(
 
 /// The edits of a `text` or `json` field that lost against a removal. Each comes with its newest entry, and with the
 /// value that it gave. Of a large text, only the inserted parts are left.
-pub fn overruled_edits<'a>(seen: &[Seen<'a>], is_wanted: impl Fn(&Live<'_>) -> bool) -> Vec<(Live<'a>, Json)> {
+pub fn overruled_edits<'a>(seen: &[TypedCell<'a>], is_wanted: impl Fn(&Live<'_>) -> bool) -> Vec<(Live<'a>, Json)> {
     let mut edits = Vec::new();
     for ties in seen.iter().filter(|cell| has_ties(cell)) {
         let hidden = |sub: &[u8]| {

@@ -31,7 +31,7 @@ pub use chain::{Chain, Checkpoint};
 pub(super) use change_log::ChangeLog;
 pub use cursor::check_file;
 pub use format::{Blocks, FileWriter, HEADER_BYTES_MAX, Header};
-pub use news::Seen;
+pub use news::Baseline;
 pub use snapshot::{Mark, Part, Snapshot};
 
 /// The reason why a checkpoint cannot be taken or read. Nothing was changed.

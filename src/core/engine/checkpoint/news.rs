@@ -18,7 +18,7 @@ const SEARCHED_PAGES_MAX: usize = 16;
 
 /// The state of a replica at the last call of [`Replica::has_news`](crate::engine::Replica::has_news).
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct Baseline {
     /// See [`Header::ops`](super::Header::ops).
     pub ops: u64,
     position: Option<u64>,
@@ -27,7 +27,7 @@ pub struct Seen {
     removals: u64,
 }
 
-impl Seen {
+impl Baseline {
     /// Moves to the present. Returns true if more than reports have changed.
     pub(in crate::engine) fn advance(&mut self, log: &mut ChangeLog, state: &mut State, schemas: &Schemas) -> bool {
         let position = Some(log.cut(state));
@@ -38,7 +38,7 @@ impl Seen {
         let changed = self.position.and_then(|position| log.since(position));
         let found = changed.is_none_or(|mut names| counts_differ || names.any(|name| has_news(name)));
         let clock = state.clock().clone();
-        *self = Seen { ops: log.count_ops(&clock), position, clock, documents, removals };
+        *self = Baseline { ops: log.count_ops(&clock), position, clock, documents, removals };
         found
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
-use super::{Chain, Checkpoint, CheckpointError, Header, Mark, Seen, Snapshot, check_file};
+use super::{Baseline, Chain, Checkpoint, CheckpointError, Header, Mark, Snapshot, check_file};
 use crate::crdt::Value;
 use crate::document::{Edit, Write};
 use crate::engine::paxos::lock::RequestId;
@@ -79,15 +79,15 @@ fn an_incremental_checkpoint_has_catch_ups_and_collected_deletions_but_not_the_r
 #[test]
 fn a_removed_field_is_news_once_whenever_its_tombstone_is_collected() {
     for is_seen_early in [false, true] {
-        let (mut net, mut seen) = (settled(1), Seen::default());
+        let (mut net, mut baseline) = (settled(1), Baseline::default());
         net.put(0, "notes/a", json!({ "kept": 1, "removed": 1 }));
         net.run(12_000);
-        net.nodes[0].replica.has_news(&mut seen);
+        net.nodes[0].replica.has_news(&mut baseline);
         net.write(0, "notes/a", Write::Edits(vec![Edit::Unset { field: "removed".into() }]));
-        assert!(!is_seen_early || net.nodes[0].replica.has_news(&mut seen));
+        assert!(!is_seen_early || net.nodes[0].replica.has_news(&mut baseline));
         net.run(12_000);
         assert_eq!(net.replica(0).state().counts().tombstones, 0);
-        assert_eq!(net.nodes[0].replica.has_news(&mut seen), !is_seen_early);
+        assert_eq!(net.nodes[0].replica.has_news(&mut baseline), !is_seen_early);
     }
 }
 

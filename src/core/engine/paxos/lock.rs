@@ -253,12 +253,12 @@ impl LockChange {
 /// Remembers when this process first read each lock in its present state. After a restart, all timers start again.
 #[derive(Debug, Default)]
 pub struct Watch {
-    seen: BTreeMap<String, Seen>,
+    watched: BTreeMap<String, WatchedLock>,
 }
 
 /// A held lock, and the time when it may be taken if its state does not change.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct WatchedLock {
     holding: Expired,
     takeable_us: u64,
     /// True if this process saw the grant or the renewal. False if the lock was already held when this process first
@@ -283,63 +283,64 @@ impl Watch {
 
     fn note(&mut self, name: &str, lock: &Lock, now_us: u64, witnessed: bool) {
         let Some(held) = &lock.held else {
-            self.seen.remove(name);
+            self.watched.remove(name);
             return;
         };
         let holding = held.expired(lock.token);
-        if self.seen.get(name).is_some_and(|seen| seen.holding == holding) {
+        if self.watched.get(name).is_some_and(|watched| watched.holding == holding) {
             return;
         }
-        if self.seen.len() >= WATCHED_MAX && !self.seen.contains_key(name) {
+        if self.watched.len() >= WATCHED_MAX && !self.watched.contains_key(name) {
             self.forget_oldest();
         }
-        self.seen.insert(name.to_owned(), Seen { holding, takeable_us: now_us + held.patience_us(), witnessed });
+        self.watched
+            .insert(name.to_owned(), WatchedLock { holding, takeable_us: now_us + held.patience_us(), witnessed });
     }
 
     /// Stops timing the lease of this lock.
     pub fn forget(&mut self, name: &str) {
-        self.seen.remove(name);
+        self.watched.remove(name);
     }
 
     /// Forgets half of the locks at once, so that this runs rarely.
     fn forget_oldest(&mut self) {
-        let mut ends: Vec<u64> = self.seen.values().map(|seen| seen.takeable_us).collect();
+        let mut ends: Vec<u64> = self.watched.values().map(|watched| watched.takeable_us).collect();
         let (_, middle, _) = ends.select_nth_unstable(WATCHED_MAX / 2);
         let middle = *middle;
-        self.seen.retain(|_, seen| seen.takeable_us > middle);
+        self.watched.retain(|_, watched| watched.takeable_us > middle);
     }
 
     /// The watched locks whose names start with `prefix` and whose leases end by `until_us`.
     pub fn all_expired<'w>(&'w self, prefix: &'w str, until_us: u64) -> impl Iterator<Item = &'w str> + 'w {
-        let named = self.seen.range(prefix.to_owned()..).take_while(move |(name, _)| name.starts_with(prefix));
-        named.filter(move |(_, seen)| seen.takeable_us <= until_us).map(|(name, _)| name.as_str())
+        let named = self.watched.range(prefix.to_owned()..).take_while(move |(name, _)| name.starts_with(prefix));
+        named.filter(move |(_, watched)| watched.takeable_us <= until_us).map(|(name, _)| name.as_str())
     }
 
     /// The time when the lock may be taken if its state does not change, in µs. `None` if the lock is not watched.
     pub fn takeable_us(&self, name: &str) -> Option<u64> {
-        self.seen.get(name).map(|seen| seen.takeable_us)
+        self.watched.get(name).map(|watched| watched.takeable_us)
     }
 
     /// The rest of the lease in ms, without the margin for the drift of clocks. `None` if this process has not seen
     /// the start of the lease.
     pub fn left_ms(&self, name: &str, lock: &Lock, now_us: u64) -> Option<u64> {
         let held = lock.held.as_ref()?;
-        let seen = self.seen.get(name).filter(|seen| seen.witnessed)?;
-        Some((seen.takeable_us.saturating_sub(now_us) / 1_000).saturating_sub(held.valid_ms() / DRIFT))
+        let watched = self.watched.get(name).filter(|watched| watched.witnessed)?;
+        Some((watched.takeable_us.saturating_sub(now_us) / 1_000).saturating_sub(held.valid_ms() / DRIFT))
     }
 
     /// The lease state of a held lock, as far as this process knows.
     pub fn lease(&self, name: &str, now_us: u64) -> LeaseState {
-        match self.seen.get(name) {
-            Some(seen) if now_us >= seen.takeable_us => LeaseState::Expired,
-            Some(seen) if seen.witnessed => LeaseState::Held,
+        match self.watched.get(name) {
+            Some(watched) if now_us >= watched.takeable_us => LeaseState::Expired,
+            Some(watched) if watched.witnessed => LeaseState::Held,
             _ => LeaseState::Unknown,
         }
     }
 
     /// The last grant of the lock that this process saw, if its lease has ended.
     pub fn expired(&self, name: &str, now_us: u64) -> Option<Expired> {
-        self.seen.get(name).filter(|seen| now_us >= seen.takeable_us).map(|seen| seen.holding)
+        self.watched.get(name).filter(|watched| now_us >= watched.takeable_us).map(|watched| watched.holding)
     }
 }
 
@@ -497,7 +498,7 @@ mod tests {
         };
         let mut watch = Watch::default();
         (0..=WATCHED_MAX as u64).for_each(|n| watch.saw(&format!("{n:06}"), &lock(n), n));
-        assert!(watch.seen.len() <= WATCHED_MAX / 2 + 1);
+        assert!(watch.watched.len() <= WATCHED_MAX / 2 + 1);
         assert_eq!(watch.takeable_us("000000"), None);
         assert!(watch.takeable_us(&format!("{WATCHED_MAX:06}")).is_some());
         let end_us = 66_000_000 + WATCHED_MAX as u64;

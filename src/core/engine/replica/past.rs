@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::lend;
 use crate::clock::{HybridTime, NodeId};
 use crate::engine::audit::{Audit, ChainImportError};
-use crate::engine::checkpoint::{self, CheckpointError, Mark, Seen};
+use crate::engine::checkpoint::{self, Baseline, CheckpointError, Mark};
 use crate::engine::message::Message;
 use crate::engine::past::ClockReports;
 use crate::engine::paxos::Registers;
@@ -82,9 +82,9 @@ impl Replica {
         self.peers.send(peer, &Message::Archive(message), self.state.replica_table(), &mut self.out);
     }
 
-    /// True if more than reports have changed since `seen`. Then moves `seen` to the present.
-    pub fn has_news(&mut self, seen: &mut Seen) -> bool {
-        seen.advance(&mut self.change_log, &mut self.state, &self.schemas)
+    /// True if more than reports have changed since `baseline`. Then moves `baseline` to the present.
+    pub fn has_news(&mut self, baseline: &mut Baseline) -> bool {
+        baseline.advance(&mut self.change_log, &mut self.state, &self.schemas)
     }
 
     /// A checkpoint needs the writes of all members up to this time. The wall clock is not enough: if a member's clock

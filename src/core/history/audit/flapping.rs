@@ -12,12 +12,12 @@ const SHOWN_BYTES_MAX: usize = 200;
 
 /// A value that a field had. It is identified by its hash, and only its beginning is stored.
 #[derive(Clone, Debug)]
-pub(super) struct Seen {
+pub(super) struct ObservedValue {
     hash: u64,
     shown: String,
 }
 
-impl Seen {
+impl ObservedValue {
     pub fn of(value: &Value) -> Self {
         let text = value.to_string();
         let shown = text[..text.floor_char_boundary(SHOWN_BYTES_MAX)].to_owned();
@@ -28,8 +28,8 @@ impl Seen {
 /// The latest values of one field.
 #[derive(Clone, Debug)]
 pub(super) struct FlapDetector {
-    last: Seen,
-    before: Option<Seen>,
+    last: ObservedValue,
+    before: Option<ObservedValue>,
     /// The length of the current series of returns. A return is a change back to the previous value.
     returns: u64,
     /// The highest value of `returns` so far.
@@ -38,11 +38,11 @@ pub(super) struct FlapDetector {
 }
 
 impl FlapDetector {
-    pub fn new(value: Seen) -> Self {
+    pub fn new(value: ObservedValue) -> Self {
         Self { last: value, before: None, returns: 0, longest: 0, values: Default::default() }
     }
 
-    pub fn take(&mut self, value: Seen) {
+    pub fn take(&mut self, value: ObservedValue) {
         if value.hash == self.last.hash {
             return;
         }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::Kind;
 use super::detail::{NODES, STRATEGY, VALUE};
-use super::flapping::{FlapDetector, Seen, flapping};
+use super::flapping::{FlapDetector, ObservedValue, flapping};
 use super::frequent::{FrequentKeys, KEYS_MAX};
 pub use super::patterns::{Count, FieldCount, Flapping, PairCount, Patterns, Window};
 use super::record::RecordRef;
@@ -117,7 +117,7 @@ impl Survey {
         let (Some(document), Some(field), Some(value)) = (record.document, record.field, detail.get(VALUE)) else {
             return;
         };
-        let value = Seen::of(value);
+        let value = ObservedValue::of(value);
         let key = (document.to_owned(), field.to_owned());
         if let Some(detector) = self.detectors.get_mut(&key) {
             detector.take(value);

@@ -178,7 +178,7 @@ pub fn ledger_of(node: &DataNode, wanted: impl Fn(&str) -> bool, before: Option<
 /// ended. Without that document, the error says that the conflict is unknown.
 pub fn missing_conflict(node: &DataNode, id: &str) -> ResolveError {
     let note = Address::new(COLLECTION, id).ok().and_then(|address| node.read(&address).ok()?.document);
-    match note.and_then(|shown| ended(&shown.view.fields)) {
+    match note.and_then(|resolved| ended(&resolved.view.fields)) {
         Some(outcome) => ResolveError::Over { id: id.to_owned(), outcome },
         None => ResolveError::NotFound(id.to_owned()),
     }

@@ -212,7 +212,7 @@ impl Conflicts {
     fn decision(&self, id: &str) -> Result<Decision, ResolveError> {
         let none = || ResolveError::NotDecided(id.to_owned());
         let address = Address::new(COLLECTION, id).map_err(|_| none())?;
-        let fields = self.node.read(&address)?.document.map(|shown| shown.view.fields).ok_or_else(none)?;
+        let fields = self.node.read(&address)?.document.map(|resolved| resolved.view.fields).ok_or_else(none)?;
         // Parsing fails if the document records no decision. For example, the undo of a ledger value leaves a document
         // without siblings.
         let decision: Decision = serde_json::from_value(Json::Object(fields.clone())).map_err(|_| none())?;
@@ -237,7 +237,7 @@ impl Conflicts {
         let (field, key) = path::split(&register);
         let (field, key) = (field.into_owned(), key.map(str::to_owned));
         // A decision or a ledger row of version 0.2 has no quotes around a field with a dot.
-        let fields = self.node.read(&address)?.document.map(|shown| shown.view.fields).unwrap_or_default();
+        let fields = self.node.read(&address)?.document.map(|resolved| resolved.view.fields).unwrap_or_default();
         if key.is_some() && !fields.contains_key(&field) && fields.contains_key(&register) {
             return Err(ResolveError::Ambiguous { document: document.to_owned(), path: register });
         }
@@ -251,7 +251,7 @@ impl Conflicts {
 }
 
 fn etag_of(replica: &Replica, name: &str) -> Option<String> {
-    show(replica, name, replica.state().document(name)?, Now::default()).map(|shown| shown.etag)
+    show(replica, name, replica.state().document(name)?, Now::default()).map(|resolved| resolved.etag)
 }
 
 /// Counts how many of the document's registers have siblings.

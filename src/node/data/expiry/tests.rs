@@ -38,7 +38,7 @@ async fn declare(node: &Node) {
 }
 
 fn fields(node: &Node, name: &str) -> Option<Json> {
-    node.read(&address(name)).unwrap().document.map(|shown| Json::Object(shown.view.fields))
+    node.read(&address(name)).unwrap().document.map(|resolved| Json::Object(resolved.view.fields))
 }
 
 /// The ids that the node would delete at this time.

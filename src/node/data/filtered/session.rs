@@ -19,7 +19,7 @@ use super::stream::FilterEvent;
 use crate::data::DataNode;
 use crate::data::find::{WithDefaults, WithFormerNames};
 use crate::data::watch::Open;
-use crate::{Shown, WatchError};
+use crate::{ResolvedDocument, WatchError};
 
 /// A scan takes this many names at once.
 pub(super) const NAMES_AT_ONCE: usize = 1_024;
@@ -159,12 +159,12 @@ impl Session {
         let Some(address) = Address::parse(&name).ok().filter(|_| may_read(&name)) else { return Ok(None) };
         let (id, document) = (address.id().to_owned(), node.read(&address)?.document);
         let (deleted, spent) = (document.is_none(), Spent::default());
-        let test = |shown: &Shown| {
+        let test = |resolved: &ResolvedDocument| {
             let (fields, schema) =
-                ((address.collection(), &*id, &shown.view.fields), node.schema_of(address.collection()));
+                ((address.collection(), &*id, &resolved.view.fields), node.schema_of(address.collection()));
             filter.test_within(&WithDefaults(&WithFormerNames(&fields, &schema)), &spent)
         };
-        let document = document.filter(|shown| test(shown) == Ok(true));
+        let document = document.filter(|resolved| test(resolved) == Ok(true));
         self.steps = spent.steps().max(self.steps * 7 / 8);
         let (before, hash) = (self.mirror.hash_of(&name), document.as_ref().map(hash_of));
         let event = match document {
@@ -179,9 +179,9 @@ impl Session {
 }
 
 /// The ETag cannot replace this hash: it changes with the schema, even if all values stay the same.
-fn hash_of(shown: &Shown) -> u64 {
+fn hash_of(resolved: &ResolvedDocument) -> u64 {
     let mut hasher = Xxh3::new();
-    shown.view.fields.hash(&mut hasher);
-    shown.view.siblings.values().flatten().for_each(|sibling| sibling.dot.hash(&mut hasher));
+    resolved.view.fields.hash(&mut hasher);
+    resolved.view.siblings.values().flatten().for_each(|sibling| sibling.dot.hash(&mut hasher));
     hasher.finish()
 }

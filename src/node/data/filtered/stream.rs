@@ -15,12 +15,12 @@ use crate::Node;
 use crate::data::DataNode;
 use crate::data::watch::Open;
 use crate::runtime::watchers::Wants;
-use crate::{Position, Shown, WatchError};
+use crate::{Position, ResolvedDocument, WatchError};
 
 /// An event of a filtered watch. The events of one document are `Enter`, any number of `Update`, and `Leave`. Then it
 /// can enter again. A slow reader gets fewer events, but newer states.
 #[derive(Debug, Clone, PartialEq)]
-pub enum FilterEvent<T = Shown> {
+pub enum FilterEvent<T = ResolvedDocument> {
     /// The document matches now. A new watch begins with this event for each matching document.
     Enter {
         /// The id of the document.

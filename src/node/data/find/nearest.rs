@@ -24,7 +24,7 @@ use super::walk::{Copied, Walk};
 use super::{FindError, Query};
 #[cfg(doc)]
 use crate::Node;
-use crate::Shown;
+use crate::ResolvedDocument;
 use crate::data::DataNode;
 
 /// Besides four candidates for each result, the search reads at most this many in the order of their bounds.
@@ -36,7 +36,7 @@ pub(super) const RESULT_BYTES_MAX: usize = 16 << 20;
 #[derive(Debug, Clone, Default)]
 pub struct Nearest {
     /// The score, the id and the contents of each document. The most similar document comes first.
-    pub items: Vec<(f64, String, Shown)>,
+    pub items: Vec<(f64, String, ResolvedDocument)>,
     /// Names a document that is left out, or explains an empty result.
     pub warning: Option<String>,
 }
@@ -190,23 +190,23 @@ fn show(
     best: Vec<(f64, Copied)>,
     field: &str,
     columns: &[Column],
-) -> Result<Vec<(f64, String, Shown)>, FindError> {
+) -> Result<Vec<(f64, String, ResolvedDocument)>, FindError> {
     let (mut items, mut bytes) = (Vec::new(), 0);
     for (score, copy) in best {
         walk.turn.check()?;
-        let Some((id, mut shown)) = walk.show(&copy) else { continue };
+        let Some((id, mut resolved)) = walk.show(&copy) else { continue };
         if columns.is_empty() {
-            shown.view.fields.retain(|name, _| name != field && name != EMBEDDING_FIELDS[2]);
-            shown.view.siblings.retain(|name, _| path::field(name) != field);
-            shown.view.inferred.retain(|name| name != field);
+            resolved.view.fields.retain(|name, _| name != field && name != EMBEDDING_FIELDS[2]);
+            resolved.view.siblings.retain(|name, _| path::field(name) != field);
+            resolved.view.inferred.retain(|name| name != field);
         } else {
-            select(walk, &id, &mut shown, columns);
+            select(walk, &id, &mut resolved, columns);
         }
-        bytes += serde_json::to_vec(&shown.view).map_or(0, |json| json.len());
+        bytes += serde_json::to_vec(&resolved.view).map_or(0, |json| json.len());
         if bytes > RESULT_BYTES_MAX {
             return Err(FindError::ResultTooLarge);
         }
-        items.push((score, id, shown));
+        items.push((score, id, resolved));
     }
     Ok(items)
 }

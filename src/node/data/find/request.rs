@@ -19,7 +19,7 @@ use crate::Node;
 use crate::data::DataNode;
 use crate::data::filtered::Interest;
 use crate::data::past::{Moment, PastError};
-use crate::{Broken, Shown};
+use crate::{Broken, ResolvedDocument};
 
 /// One step of a watch's scan ends after this time, so that other watches get their turns.
 const SCAN_STEP_MAX: Duration = Duration::from_millis(20);
@@ -87,7 +87,7 @@ impl Default for Paging {
 #[derive(Debug, Clone, Default)]
 pub struct Found {
     /// The documents with their ids.
-    pub items: Vec<(String, Shown)>,
+    pub items: Vec<(String, ResolvedDocument)>,
     /// For each item, the value of [`Paging::after`] that continues after it.
     pub after_items: Vec<String>,
     /// The value of [`Paging::after`] for the next page. `None` on the last page.

@@ -13,7 +13,7 @@ use super::defaults::{WithDefaults, WithFormerNames};
 use super::turns::Turn;
 use super::walk::{Copied, Walk};
 use super::{FindError, Found, Paging, Query};
-use crate::Shown;
+use crate::ResolvedDocument;
 use crate::data::DataNode;
 use crate::data::past::State;
 
@@ -68,7 +68,7 @@ pub(super) fn search(
         walk.check_types()?;
     }
     if !columns.select.is_empty() {
-        found.items.iter_mut().for_each(|(id, shown)| select(&walk, id, shown, &columns.select));
+        found.items.iter_mut().for_each(|(id, resolved)| select(&walk, id, resolved, &columns.select));
     }
     found.explanation = walk.explanation.take();
     found.explanation.reason = found.explanation.indexes.is_empty().then(|| walk.why_no_index());
@@ -87,8 +87,8 @@ impl Walk<'_> {
             self.fill_sorted(&mut page, query, sort, paging.after.as_deref())?;
         }
         let next = page.copies.last().filter(|_| page.has_more).map(|(_, after)| after.clone());
-        let shown = page.copies.into_iter().filter_map(|(copy, after)| Some((self.show(&copy)?, after)));
-        let (items, after_items) = shown.unzip();
+        let resolved = page.copies.into_iter().filter_map(|(copy, after)| Some((self.show(&copy)?, after)));
+        let (items, after_items) = resolved.unzip();
         Ok(Found { items, after_items, next, ..Found::default() })
     }
 
@@ -135,8 +135,8 @@ fn counts_of(index: &Index) -> Option<Vec<(Key, u64)>> {
 }
 
 /// Keeps only the selected values, and the marks of their fields.
-pub(super) fn select(walk: &Walk<'_>, id: &str, shown: &mut Shown, columns: &[Column]) {
-    let Shown { view, expired, stale, .. } = shown;
+pub(super) fn select(walk: &Walk<'_>, id: &str, resolved: &mut ResolvedDocument, columns: &[Column]) {
+    let ResolvedDocument { view, expired, stale, .. } = resolved;
     let (collection, schema) = (walk.collection, walk.node.schema_of(walk.collection));
     let fields = (collection, id, &view.fields);
     let document = WithFormerNames(&fields, &schema);

@@ -20,7 +20,7 @@ use folkmoot_core::query::{Filter, Index, Path, Ranges, Reader, Source, Undecide
 use super::FindError;
 use super::defaults::{WithDefaults, has_default};
 use super::turns::Turn;
-use crate::Shown;
+use crate::ResolvedDocument;
 use crate::data::past::{PastError, show_copy};
 use crate::data::{DataNode, past};
 use crate::runtime::shared::Reading;
@@ -171,12 +171,12 @@ impl<'a> Walk<'a> {
     }
 
     /// The id and the contents of a copy.
-    pub fn show(&self, (name, document): &Copied) -> Option<(String, Shown)> {
-        let shown = match &self.past {
+    pub fn show(&self, (name, document): &Copied) -> Option<(String, ResolvedDocument)> {
+        let resolved = match &self.past {
             Some(past) => past.show(name, document),
             None => show_copy(self.node, name, document),
         };
-        Some((id_of(name).to_owned(), shown?))
+        Some((id_of(name).to_owned(), resolved?))
     }
 
     /// Calls `read` under the lock, if the path has an index that is ready.

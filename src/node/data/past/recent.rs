@@ -57,7 +57,8 @@ impl History {
     /// All `writes` have the same stamp and document. Returns `None` if readers saw no change.
     fn change(&self, view: &View, writes: &[Changed]) -> Result<Option<RecentChange>, PastError> {
         let Changed { at, document, .. } = &writes[0];
-        let fields_at = |at| self.version(view, document, at).map(|shown| shown.map(|shown| shown.view.fields));
+        let fields_at =
+            |at| self.version(view, document, at).map(|resolved| resolved.map(|resolved| resolved.view.fields));
         let diff = DocumentDiff::between(document, fields_at(previous(*at))?.as_ref(), fields_at(*at)?.as_ref());
         let by = names_of(&self.node.inner.replica.read(), writes.iter().map(|write| write.writer.node));
         Ok(diff.map(|diff| RecentChange { at: Time(*at), by, diff }))

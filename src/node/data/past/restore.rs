@@ -110,8 +110,8 @@ impl Restore<'_> {
 
     fn step(&self, name: &str, both: &[Document; 2]) -> Result<Option<Step>, PastError> {
         let Ok(address) = Address::parse(name) else { return Ok(None) };
-        let shown = both.each_ref().map(|document| show_copy(&self.node, name, document));
-        let [past, live] = shown.each_ref().map(|shown| shown.as_ref().map(|shown| &shown.view));
+        let resolved = both.each_ref().map(|document| show_copy(&self.node, name, document));
+        let [past, live] = resolved.each_ref().map(|resolved| resolved.as_ref().map(|resolved| &resolved.view));
         let schema = self.node.inner.replica.read().schemas().of(address.collection()).0.clone();
         let names = schema.fields.keys().chain(live.into_iter().flat_map(|live| live.fields.keys()));
         let omitted = names.filter(|field| schema.names(field).any(|it| self.past.omits(address.collection(), it)));
@@ -128,7 +128,7 @@ impl Restore<'_> {
         let doubt = is_ahead.then_some(AHEAD).or(may_double.then_some(TWICE));
         let refusal = self.reservation(&address, target.as_ref()).or(refusal.map(str::to_owned));
         let refusal = refusal.or(doubt.filter(|_| !self.force).map(str::to_owned));
-        let etag = shown[1].as_ref().map(|live| live.etag.clone());
+        let etag = resolved[1].as_ref().map(|live| live.etag.clone());
         // A batch has one stamp. So a document with a future stamp would give the others such a stamp too.
         let is_alone = is_ahead || live.is_some_and(|live| !live.siblings.is_empty());
         let (live, bytes) = (live.map(|live| live.fields.clone()), both.iter().map(Document::bytes).sum());

@@ -12,7 +12,7 @@ use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 #[cfg(doc)]
 use crate::Node;
-use crate::Shown;
+use crate::ResolvedDocument;
 use crate::data::DataNode;
 use crate::data::read::{copy_if_large, show};
 use crate::runtime::shared::block_in_place;
@@ -44,7 +44,7 @@ pub fn selection(text: &str) -> Result<Selection, AddressError> {
 #[derive(Debug, Clone)]
 pub struct PastPage {
     /// The documents with their ids.
-    pub items: Vec<(String, Shown)>,
+    pub items: Vec<(String, ResolvedDocument)>,
     /// The value of `after` for the next page.
     pub next: Option<String>,
     /// Says whether the history is complete at this moment.
@@ -106,21 +106,21 @@ impl Reader<'_> {
     }
 
     /// Reads a document of this state. Returns `None` if it is deleted.
-    pub fn show(&self, name: &str, document: &Document) -> Option<Shown> {
+    pub fn show(&self, name: &str, document: &Document) -> Option<ResolvedDocument> {
         if self.past.is_some() { show_past(self.node, name, document) } else { show_copy(self.node, name, document) }
     }
 
     /// Reads up to `limit` existing documents. The second result is true if more follow.
-    fn page(&self, selection: &Selection, limit: usize) -> Result<(Vec<(String, Shown)>, bool), PastError> {
+    fn page(&self, selection: &Selection, limit: usize) -> Result<(Vec<(String, ResolvedDocument)>, bool), PastError> {
         let (mut items, mut bytes) = (Vec::new(), 0);
         for found in self.documents(selection) {
             let (name, document) = found?;
             if exists(&document) && (items.len() >= limit || bytes >= PAGE_BYTES_MAX) {
                 return Ok((items, true));
             }
-            if let Some(shown) = self.show(&name, &document) {
+            if let Some(resolved) = self.show(&name, &document) {
                 bytes += document.bytes();
-                items.push((name, shown));
+                items.push((name, resolved));
             }
         }
         Ok((items, false))
@@ -142,11 +142,15 @@ impl DataNode {
 
 impl History {
     /// Reads a document as it was at a moment. The first result is `None` if it did not exist then.
-    pub async fn read(&self, address: &Address, at: &Moment) -> Result<(Option<Shown>, Coverage), PastError> {
+    pub async fn read(
+        &self,
+        address: &Address,
+        at: &Moment,
+    ) -> Result<(Option<ResolvedDocument>, Coverage), PastError> {
         let selection = Selection::document(address.as_str());
         let state = self.state_at(&selection, at).await?;
         let (mut items, _) = block_in_place(|| state.reader().page(&selection, 1))?;
-        Ok((items.pop().map(|(_, shown)| shown), state.coverage))
+        Ok((items.pop().map(|(_, resolved)| resolved), state.coverage))
     }
 
     /// Like [`Node::list`], at a moment. Read the next pages at `coverage.at`, so that all show the same state.
@@ -217,7 +221,7 @@ pub(super) fn live_documents(node: &DataNode, selection: &Selection) -> impl Ite
 }
 
 /// Reads a document that is not part of the replica. Returns `None` if it is deleted.
-pub(crate) fn show_copy(node: &DataNode, name: &str, document: &Document) -> Option<Shown> {
+pub(crate) fn show_copy(node: &DataNode, name: &str, document: &Document) -> Option<ResolvedDocument> {
     let (now, replica) = (node.now(), node.inner.replica.read());
     let Some(copied) = copy_if_large(&replica, name, document) else { return show(&replica, name, document, now) };
     drop(replica);
@@ -225,8 +229,8 @@ pub(crate) fn show_copy(node: &DataNode, name: &str, document: &Document) -> Opt
 }
 
 /// Like [`show_copy`], without the marks that describe the present.
-pub(super) fn show_past(node: &DataNode, name: &str, document: &Document) -> Option<Shown> {
-    let Shown { mut view, etag, .. } = show_copy(node, name, document)?;
+pub(super) fn show_past(node: &DataNode, name: &str, document: &Document) -> Option<ResolvedDocument> {
+    let ResolvedDocument { mut view, etag, .. } = show_copy(node, name, document)?;
     view.ttl_ms.clear();
-    Some(Shown { view, etag, ..Shown::default() })
+    Some(ResolvedDocument { view, etag, ..ResolvedDocument::default() })
 }

@@ -24,7 +24,7 @@ pub async fn put(node: &Node, name: &str, fields: Value) {
 
 /// Null for a missing document.
 pub fn fields(node: &Node, name: &str) -> Value {
-    node.read(&name.parse().unwrap()).unwrap().document.map(|shown| shown.view.fields).into()
+    node.read(&name.parse().unwrap()).unwrap().document.map(|resolved| resolved.view.fields).into()
 }
 
 pub fn now(node: &Node) -> String {
@@ -32,8 +32,8 @@ pub fn now(node: &Node) -> String {
 }
 
 async fn read_at(node: &Node, name: &str, at: &str) -> (Value, Coverage) {
-    let (shown, coverage) = node.history().read(&name.parse().unwrap(), &at.parse().unwrap()).await.unwrap();
-    (shown.map(|shown| shown.view.fields).into(), coverage)
+    let (resolved, coverage) = node.history().read(&name.parse().unwrap(), &at.parse().unwrap()).await.unwrap();
+    (resolved.map(|resolved| resolved.view.fields).into(), coverage)
 }
 
 async fn restore(node: &Node, documents: &str, at: &str, force: bool) -> Result<RestoreReport, PastError> {
@@ -182,7 +182,7 @@ async fn a_replay_shows_every_version_of_a_busy_document() {
         write(&node, "busy/a", fields.as_object().cloned().map_or(WriteBody::Delete, WriteBody::Put)).await;
     }
     let (changes, _) = node.history().replay("busy/", &Moment::At(HybridTime(0))).await.unwrap();
-    let replayed = changes.map(|change| Value::from(change.unwrap().document.map(|shown| shown.view.fields)));
+    let replayed = changes.map(|change| Value::from(change.unwrap().document.map(|resolved| resolved.view.fields)));
     assert_eq!(replayed.collect::<Vec<_>>().await, versions);
 
     let (mut unwanted, _) = replay_of(node.data(), |_| false, "busy/", &Moment::At(HybridTime(0))).await.unwrap();

@@ -21,7 +21,7 @@ use crate::Node;
 use crate::data::DataNode;
 use crate::runtime::names::{is_internal, name_of};
 use crate::runtime::shared::block_in_place;
-use crate::{History, Shown};
+use crate::{History, ResolvedDocument};
 
 /// The end of a range that includes the writes of hosts whose clocks are ahead.
 const LAST: HybridTime = HybridTime(u64::MAX);
@@ -40,7 +40,7 @@ pub struct PastChange {
     /// The name of the document.
     pub address: Address,
     /// The state after the write.
-    pub document: Option<Shown>,
+    pub document: Option<ResolvedDocument>,
 }
 
 impl History {
@@ -68,7 +68,7 @@ impl History {
         mut until: HybridTime,
         limit: usize,
     ) -> Result<(), PastError> {
-        let fields_at = |at| self.version(view, name, at).map(|shown| shown.map(|shown| shown.view.fields));
+        let fields_at = |at| self.version(view, name, at).map(|resolved| resolved.map(|resolved| resolved.view.fields));
         let changes = view.newest_changes(&Selection::document(name), HybridTime(0)..=until, |_, _| true, limit)?;
         // If only a later base has the newest write, the state at the time of this write lacks it.
         let newest = changes.first().map(|newest| newest.at).filter(|at| view.at(*at).is_complete());
@@ -80,7 +80,8 @@ impl History {
             if read.is_empty() {
                 read = read_versions(view, name, versions[number..].iter().rev().map(|it| previous(it[0].at)), until)?;
             }
-            let older = read.pop_back().and_then(|it| show_past(&self.node, name, &it)).map(|shown| shown.view.fields);
+            let older =
+                read.pop_back().and_then(|it| show_past(&self.node, name, &it)).map(|resolved| resolved.view.fields);
             let diff = DocumentDiff::between(name, older.as_ref(), fields.as_ref());
             let written = if diff.is_none() { self.written(view, name, at)? } else { None };
             bytes += fields.iter().chain(&written).flat_map(|fields| fields.values()).map(text_bytes).sum::<usize>();
@@ -117,7 +118,12 @@ impl History {
         replay_of(&self.node, |_| true, prefix, from).await
     }
 
-    pub(super) fn version(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Shown>, PastError> {
+    pub(super) fn version(
+        &self,
+        view: &View,
+        name: &str,
+        at: HybridTime,
+    ) -> Result<Option<ResolvedDocument>, PastError> {
         let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
         Ok(found.and_then(|(_, document)| show_past(&self.node, name, &document)))
     }
@@ -130,12 +136,12 @@ impl History {
     /// The values that were written at this time. `None` if the write only removed values.
     fn written(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Map<String, Value>>, PastError> {
         let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
-        let shown = found.and_then(|(_, document)| show_past(&self.node, name, &only_written_at(&document, at)));
-        let stored = |Shown { mut view, .. }| {
+        let resolved = found.and_then(|(_, document)| show_past(&self.node, name, &only_written_at(&document, at)));
+        let stored = |ResolvedDocument { mut view, .. }| {
             view.fields.retain(|name, _| !view.defaulted.contains(name));
             view.fields
         };
-        Ok(shown.map(stored).filter(|fields| !fields.is_empty()))
+        Ok(resolved.map(stored).filter(|fields| !fields.is_empty()))
     }
 }
 
@@ -218,7 +224,7 @@ impl Timelines {
         view: &View,
         name: &str,
         at: HybridTime,
-    ) -> Result<Option<Shown>, PastError> {
+    ) -> Result<Option<ResolvedDocument>, PastError> {
         let bytes_max = TIMELINE_BYTES_MAX / self.busy.len().max(1);
         let Some(kept) = self.busy.get_mut(name) else { return node.history().version(view, name, at) };
         let timeline = match kept.take().filter(|timeline| timeline.reaches(view, at)) {

@@ -135,7 +135,7 @@ mod tests {
     }
 
     fn fields(node: &Node, id: &str) -> Option<Json> {
-        node.read(&Address::new("docs", id).unwrap()).unwrap().document.map(|shown| shown.view.fields.into())
+        node.read(&Address::new("docs", id).unwrap()).unwrap().document.map(|resolved| resolved.view.fields.into())
     }
 
     fn seq(receipt: &Receipt) -> u64 {

@@ -9,7 +9,7 @@ use super::{DocumentWrite, Durability, IfMatch, Missing, Origin, WriteBody, Writ
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::{DecideError, Decided, SessionToken, Shown};
+use crate::{DecideError, Decided, ResolvedDocument, SessionToken};
 
 /// The maximum number of attempts to change a document that other writers on this node keep changing.
 pub(crate) const TRIES_MAX: usize = 16;
@@ -140,12 +140,12 @@ impl DataNode {
         address: &Address,
         missing: Missing,
         durability: Durability,
-        mut change: impl FnMut(Option<Shown>) -> Result<WriteBody, E>,
+        mut change: impl FnMut(Option<ResolvedDocument>) -> Result<WriteBody, E>,
     ) -> Result<Receipt, E> {
         for _ in 0..TRIES_MAX {
-            let shown = self.read(address).map_err(WriteError::from)?.document;
-            let if_match = shown.as_ref().map(|shown| IfMatch::Tags(vec![shown.etag.clone()]));
-            let (create_only, body) = (shown.is_none(), change(shown)?);
+            let resolved = self.read(address).map_err(WriteError::from)?.document;
+            let if_match = resolved.as_ref().map(|resolved| IfMatch::Tags(vec![resolved.etag.clone()]));
+            let (create_only, body) = (resolved.is_none(), change(resolved)?);
             let write = DocumentWrite { address: address.clone(), body, if_match, create_only, missing, diff: true };
             match self.write(vec![write], durability).await {
                 Err(WriteError::Precondition { .. }) => {}

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::Knowledge;
 use super::statement::{hash, replacement_name, replacement_prefix, texts};
-use crate::Shown;
+use crate::ResolvedDocument;
 
 /// The set of the statements that were written to replace the pair.
 pub(super) const REPLACEMENTS: &str = "replacements";
@@ -36,7 +36,7 @@ impl KnowledgeConflict {
         format!("{}/{}", knowledge::DISPUTES, hash(&json!(parts)))
     }
 
-    pub fn of(name: &str, Shown { view, etag, .. }: Shown) -> Option<Self> {
+    pub fn of(name: &str, ResolvedDocument { view, etag, .. }: ResolvedDocument) -> Option<Self> {
         let Pair { class, siblings, .. } = Pair::of(&view.fields)?;
         let pair = statements(&siblings)?;
         let (successor, text) = match Decision::of(view.fields.get(&class)?, &siblings) {

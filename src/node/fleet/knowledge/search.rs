@@ -178,7 +178,7 @@ fn near(state: &State, vector: Option<Vector>, is_wanted: impl Fn(&Statement) ->
 
 fn shown(knowledge: &Knowledge, state: &State, filter: &KnowledgeFilter, statement: &Statement) -> Map<String, Json> {
     let stored = statement.entity.is_none().then(|| read(&knowledge.node, &statement.document)).flatten();
-    let mut fields = stored.map(|shown| shown.view.fields).unwrap_or_default();
+    let mut fields = stored.map(|resolved| resolved.view.fields).unwrap_or_default();
     fields.retain(|name, _| !EMBEDDING_FIELDS.contains(&name.as_str()));
     let successor = state.successor_for(knowledge, statement.name());
     let successor = successor.map(|it| if is_in_scope(filter, it) { it.id.as_str() } else { "memory" });

@@ -229,7 +229,7 @@ impl State {
     }
 
     fn load_conflict(&mut self, knowledge: &Knowledge, name: &str, due: &mut BTreeSet<String>) {
-        let new = read(&knowledge.node, name).and_then(|shown| KnowledgeConflict::of(name, shown));
+        let new = read(&knowledge.node, name).and_then(|resolved| KnowledgeConflict::of(name, resolved));
         if new.as_ref() == self.conflicts.by_name.get(name) {
             return;
         }
@@ -257,7 +257,7 @@ impl State {
     }
 
     fn load_statements(&mut self, knowledge: &Knowledge, document: &str, due: &mut BTreeSet<String>) {
-        let fields = read(&knowledge.node, document).map(|shown| shown.view.fields).unwrap_or_default();
+        let fields = read(&knowledge.node, document).map(|resolved| resolved.view.fields).unwrap_or_default();
         let origins = origins(&knowledge.node, document, if is_entity(document) { OBSERVATIONS } else { "content" });
         let keys = format!("{document}#");
         let before = self.under(&keys).chain(self.statement(document)).filter(|it| it.document == document);

@@ -13,7 +13,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::vectors::Vector;
 use crate::data::DataNode;
-use crate::{DocumentWrite, Shown, WriteBody};
+use crate::{DocumentWrite, ResolvedDocument, WriteBody};
 
 /// The collection that stores the items.
 pub const COLLECTION: &str = "knowledge";
@@ -33,7 +33,7 @@ const SOURCES_MAX: usize = 256;
 /// The time of a write in milliseconds, and its replica.
 pub(super) type Origin = (u64, ReplicaId);
 
-pub(super) fn read(node: &DataNode, name: &str) -> Option<Shown> {
+pub(super) fn read(node: &DataNode, name: &str) -> Option<ResolvedDocument> {
     node.read(&Address::parse(name).ok()?).ok()?.document
 }
 

@@ -30,8 +30,8 @@ impl Jobs {
             replica.membership().synced(monitor.node.now()).filter(|_| replica.membership().has_quorum())
         })?;
         let (known, mut conditions) = (std::mem::take(&mut self.lost), Vec::new());
-        for (name, shown) in monitor.node.documents(COLLECTION, None) {
-            let Some(Ok(mut runs)) = shown.view.fields.get(FIELD).map(Runs::deserialize) else { continue };
+        for (name, resolved) in monitor.node.documents(COLLECTION, None) {
+            let Some(Ok(mut runs)) = resolved.view.fields.get(FIELD).map(Runs::deserialize) else { continue };
             for run in runs.items.iter_mut().filter(|run| run.state == RunState::Running) {
                 let key = (name.clone(), run.token);
                 let is_lost = known.get(&key) == Some(&true);

@@ -71,7 +71,7 @@ pub(super) fn vms_down(monitor: &Monitor) -> Option<Vec<Condition>> {
     let all = monitor
         .node
         .documents(vms::COLLECTION, None)
-        .map(|(id, shown)| handle.0.vm(&id, &shown.view.fields, shown.stale));
+        .map(|(id, resolved)| handle.0.vm(&id, &resolved.view.fields, resolved.stale));
     let expired = |vm: Vm| {
         let (id, worker) = (&vm.id, vm.host.as_ref().or(vm.running_on.first())?);
         let manual = if vm.failover.is_auto() { "" } else { ", and its failover is manual" };

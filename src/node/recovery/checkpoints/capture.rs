@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_core::engine::checkpoint::{Mark, Seen, Snapshot};
+use folkmoot_core::engine::checkpoint::{Baseline, Mark, Snapshot};
 use folkmoot_core::engine::paxos::{QuorumError, QuorumReply, Registers};
 use folkmoot_core::engine::{Deferred, Liveness, Replica};
 
@@ -33,7 +33,7 @@ pub(super) struct Answers {
 /// whole epoch of the voters, and rise with the time since the checkpoint. Decided fields change their documents.
 #[derive(Debug, Default)]
 pub(super) struct Saved {
-    seen: Seen,
+    baseline: Baseline,
     voters: Option<u64>,
 }
 
@@ -42,7 +42,7 @@ impl Saved {
     pub fn advance(&mut self, node: &DataNode) -> Result<bool, CheckpointsError> {
         let has_changed = node.inner.with_replica(|replica, _| {
             let voters = replica.ballots().voters().map(|voters| voters.version);
-            let has_news = replica.has_news(&mut self.seen);
+            let has_news = replica.has_news(&mut self.baseline);
             std::mem::replace(&mut self.voters, voters) != voters || has_news
         });
         Ok(has_changed?)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::checkpoint::{Mark, Seen};
+use folkmoot_core::engine::checkpoint::{Baseline, Mark};
 use folkmoot_core::engine::{Liveness, Replica};
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -173,7 +173,7 @@ struct Shipper<'a> {
 /// What the shipper saw at its last look at the replica.
 #[derive(Default)]
 struct Observed {
-    seen: Seen,
+    baseline: Baseline,
     quorum: bool,
     at_ms: u64,
     /// The number of changes of the members. `None` before the first look.
@@ -219,7 +219,7 @@ impl Shipper<'_> {
     }
 
     fn observe(&self, observed: &mut Observed) -> Result<()> {
-        let (ops, had_quorum) = (observed.seen.ops, observed.quorum);
+        let (ops, had_quorum) = (observed.baseline.ops, observed.quorum);
         let has_news = self.node.inner.with_replica(|replica, now| {
             let changes = self.node.inner.member_changes();
             observed.quorum = has_quorum(replica);
@@ -228,14 +228,14 @@ impl Shipper<'_> {
                 observed.read_members(replica);
             }
             observed.at_ms = now.wall_ms;
-            replica.has_news(&mut observed.seen)
+            replica.has_news(&mut observed.baseline)
         })?;
         let mut state = self.state.lock();
         state.standby.on_members(&observed.alive);
         // A restore hesitates if the newest file has no quorum.
         state.has_news |= has_news || observed.quorum && !had_quorum;
         if has_news {
-            state.ops_before_news = ops.min(observed.seen.ops.saturating_sub(1));
+            state.ops_before_news = ops.min(observed.baseline.ops.saturating_sub(1));
             self.writer.shipping.check_due.notify_one();
         }
         if state.needs_checkpoint() {

@@ -193,8 +193,8 @@ fn snapshots(monitor: &Monitor) -> Vec<Usage> {
 
 fn capacities(monitor: &Monitor) -> Vec<Usage> {
     let mut all = Vec::new();
-    for (worker, shown) in monitor.node.documents(capacity::COLLECTION, None).take(SCANNED_MAX) {
-        let Ok(capacity) = Capacity::of(&worker, &shown.view.fields, false) else { continue };
+    for (worker, resolved) in monitor.node.documents(capacity::COLLECTION, None).take(SCANNED_MAX) {
+        let Ok(capacity) = Capacity::of(&worker, &resolved.view.fields, false) else { continue };
         let mut by_replica = BTreeMap::<String, usize>::new();
         for placed in capacity.placements().0.into_iter().filter(|placed| !placed.settled) {
             *by_replica.entry(placed.by).or_default() += 1;
