@@ -1,7 +1,7 @@
 //! The two contexts of the parts that write ops, apply them, or exchange them with peers.
 //!
-//! Most of these parts only talk. They get a [`LinkContext`], with which they cannot change a cell or the clock. The few
-//! that do that get a [`DataContext`].
+//! Most of these parts only talk. They get a [`LinkContext`], with which they cannot change a cell or the clock. The
+//! few that do that get a [`DataContext`].
 
 use std::ops::Deref;
 

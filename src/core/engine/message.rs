@@ -117,7 +117,7 @@ pub enum Message<'a> {
     /// Begins a catch-up. `clock`: the entries that differ from the request's clock. `floor`: the sender's whole
     /// collection floor. `latest`: the latest stamp of all its ops.
     SyncStart { session: u64, mode: Mode, clock: Vec<ClockEntry>, floor: Clock, latest: HybridTime },
-    /// Cells, as [`chunk`](self::chunk) writes them. `left_bytes` estimates the size of the later chunks. It
+    /// Cells, as [`chunk`] writes them. `left_bytes` estimates the size of the later chunks. It
     /// is 0 only in the last chunk.
     SyncChunk { session: u64, index: u32, left_bytes: u64, body: &'a [u8] },
     /// A chunk with a piece of one large cell.
@@ -130,8 +130,8 @@ pub enum Message<'a> {
     SyncGone { session: u64 },
     /// The receiver has abandoned the session.
     SyncCancel { session: u64 },
-    /// Symbols that encode the sender's set of entries, see [`iblt`](super::sync::iblt). `start` is the index of the first symbol. `items`
-    /// is the number of entries in the set.
+    /// Symbols that encode the sender's set of entries, see [`iblt`](super::sync::iblt). `start` is the index of the
+    /// first symbol. `items` is the number of entries in the set.
     SyncSymbols { session: u64, of: Compared, start: usize, items: usize, body: &'a [u8] },
     /// Asks for more symbols.
     SyncMore { session: u64, have: usize },

@@ -1,8 +1,8 @@
 //! Stores on disk.
 //!
-//! A store keeps the rows of the engine ([`folkmoot_core::engine::rows::persist`]): ordered maps, written in atomic batches.
-//! Start with [`Store`] in `checked.rs`. [`open`](fn@open) opens a store. [`DataDir`] is the directory that contains
-//! the store, the lock file and the node's key.
+//! A store keeps the rows of the engine ([`folkmoot_core::engine::rows::persist`]): ordered maps, written in atomic
+//! batches. Start with [`Store`] in `checked.rs`. [`open`](fn@open) opens a store. [`DataDir`] is the directory that
+//! contains the store, the lock file and the node's key.
 //!
 //! ```text
 //! contract       the guarantees and errors of a store

@@ -29,7 +29,8 @@ pub const CLUSTER: &[u8] = b"cluster";
 pub const POSITION: &[u8] = b"log";
 /// The id of the checkpoint from which the store was restored is stored under this key in `meta`.
 pub(in crate::engine) const RESTORED: &[u8] = b"restored";
-/// The key of the row that tells whether the store has the data of its cluster. It changes in the commit that brings it.
+/// The key of the row that tells whether the store has the data of its cluster. It changes in the commit that brings
+/// it.
 pub(in crate::engine) const HAS_DATA: &[u8] = b"has-data";
 /// The key prefix of the rows that store `Fences::wrote`.
 pub(in crate::engine) const WROTE: &[u8] = b"wrote/";

@@ -51,8 +51,8 @@ impl State {
         self.rows.clock.raise(slot, seq);
     }
 
-    /// Covers the ops of a peer. Call this after [`State::join_document`] has had all cells of its snapshot. `heads` are
-    /// the ends of the peer's chains, and no op of the peer is stamped after `latest`.
+    /// Covers the ops of a peer. Call this after [`State::join_document`] has had all cells of its snapshot. `heads`
+    /// are the ends of the peer's chains, and no op of the peer is stamped after `latest`.
     pub(in crate::engine) fn join_clock(&mut self, theirs: &Clock, heads: &[ClockEntry], latest: HybridTime) {
         for entry in heads.iter().filter(|entry| theirs.get(entry.slot) > self.rows.clock.get(entry.slot)) {
             let (last, head) = (Dot::new(entry.slot, theirs.get(entry.slot)), (entry.head_seq, entry.head));

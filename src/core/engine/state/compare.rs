@@ -1,8 +1,9 @@
 //! Compares two states entry by entry. An entry is compared only if the clocks of both states cover it.
 //!
 //! A state may lack an entry although its clock covers the entry. There are two possible reasons. Either the entry is
-//! *dead* (a later op removed or replaced it), or a fault of the disk or memory destroyed it. [`iblt`](crate::engine::sync::iblt)
-//! finds the entries that only one side has. The next step depends on why the states were compared:
+//! *dead* (a later op removed or replaced it), or a fault of the disk or memory destroyed it.
+//! [`iblt`](crate::engine::sync::iblt) finds the entries that only one side has. The next step depends on why the
+//! states were compared:
 //!
 //! - *In a catch-up below the sender's collection floor* (rule R3), the entries that only the receiver has are dead.
 //!   [`State::strike`] drops them.

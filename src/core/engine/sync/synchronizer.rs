@@ -81,8 +81,8 @@ impl Synchronizer {
         Ok(())
     }
 
-    /// Joins the cells of a session whose last chunk has arrived. No other method changes the documents. After a result,
-    /// call [`Self::start_next`].
+    /// Joins the cells of a session whose last chunk has arrived. No other method changes the documents. After a
+    /// result, call [`Self::start_next`].
     pub(in crate::engine) fn finish_if_complete(&mut self, cx: &mut DataContext<'_>) -> Option<Finished> {
         let finished = self.puller.finish_if_complete(cx)?;
         if let Finished::Repair = finished {
