@@ -26,7 +26,7 @@
 //! is, and asks [`is_needless`].
 //!
 //! **Restarts.** Each start of a node is a new replica, and would add a share forever. So a replica can [`take_over`]
-//! the shares of its node's earlier starts. `engine::inheritance` decides whose shares are safe to take.
+//! the shares of its node's earlier starts. `engine/write/inheritance.rs` decides whose shares are safe to take.
 //!
 //! ```text
 //! share        a `Value::Count`, in the cell of the counter's kind

@@ -14,9 +14,9 @@
 use smallvec::SmallVec;
 
 use super::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, is_address};
-use super::cell::CellKey;
 use super::codec::{DecodeError, Reader, Writer};
 use crate::clock::{Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
+use crate::crdt::cell::CellKey;
 
 /// The maximum number of ops in one batch. A batch is applied in one step.
 pub const OPS_MAX: usize = 65_536;

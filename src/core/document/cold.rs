@@ -3,10 +3,10 @@
 //! [`collaborative`](crate::crdt::collaborative) caches what it loads. So load a document once before you take a lock.
 //! Reading it under the lock is then fast.
 
-use super::cell::CellKey;
 use super::packed::Document;
 use super::reading;
 use crate::clock::ReplicaTable;
+use crate::crdt::cell::CellKey;
 use crate::crdt::collaborative::{Cells, WHOLE_BYTES_MAX};
 use crate::crdt::{FieldKind, json, text};
 

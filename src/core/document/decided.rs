@@ -1,9 +1,9 @@
 //! Reads and writes the decisions of a quorum in a document.
 
-use super::cell::{CellKey, CellRef};
 use super::packed::Document;
 use super::plan::PlannedOp;
 use crate::clock::ReplicaTable;
+use crate::crdt::cell::{CellKey, CellRef};
 use crate::crdt::quorum::{Decided, latest, publish};
 use crate::crdt::{FieldKind, State};
 

@@ -4,17 +4,18 @@ pub use folkmoot_base::edit::Edit;
 use serde_json::{Map, Value as Json};
 use thiserror::Error;
 
-pub use super::cell::PlannedOp;
-use super::cell::{EntryRef, apply_op};
 use super::packed::Document;
 use super::revision::Revision;
 use super::schema::{FIELDS_MAX, FieldNameError, Schema};
 use crate::clock::{Dot, HybridTime};
 use crate::crdt::FieldKind;
+use crate::crdt::cell::{EntryRef, apply_op};
 use crate::crdt::collaborative::EditError;
 use crate::crdt::counter::CountError;
 use crate::crdt::plan::{DEPTH_MAX, Refusal};
 use crate::crdt::text::TextEdit;
+
+pub use crate::crdt::cell::PlannedOp;
 
 /// A write of one document.
 #[derive(Clone, Debug, PartialEq)]

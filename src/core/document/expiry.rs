@@ -13,11 +13,11 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::cell::{CellRef, EntryRef, is_removed_shares};
 use super::codec::{Reader, Writer};
 use super::edit::PlannedOp;
 use super::packed::Document;
 use super::schema::Schema;
+use crate::crdt::cell::{CellRef, EntryRef, is_removed_shares};
 use crate::crdt::{FieldKind, Value};
 
 /// The key of the cell with the marks. It sorts directly after the existence cell.

@@ -3,7 +3,6 @@
 
 use serde_json::Value as Json;
 
-use super::cell::{PlannedOp, is_removed_shares};
 use super::draft::{Drafts, NewValue};
 use super::infer::{infer, infer_key};
 use super::kinds::{contested_cell, kinds_of};
@@ -12,6 +11,7 @@ use super::plan::PlanError;
 use super::reading::{self, in_use};
 use super::revision::Revised;
 use super::schema::{Field, Schema};
+use crate::crdt::cell::{PlannedOp, is_removed_shares};
 use crate::crdt::collaborative::Editing;
 use crate::crdt::counter::{self, Counter};
 use crate::crdt::field::{TypedCell, builds_on, cell_of, continued, continues_from};

@@ -7,10 +7,10 @@
 
 use smallvec::SmallVec;
 
-use super::cell::CellKey;
 use super::packed::Document;
 use super::reading;
 use crate::clock::ReplicaTable;
+use crate::crdt::cell::CellKey;
 use crate::crdt::field::{Kinds, TypedCell, continued};
 use crate::crdt::map::{key_cell, register_cell};
 use crate::crdt::{FieldKind, State};

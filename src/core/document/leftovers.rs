@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value as Json};
 
-use super::cell::{CellKey, CellRef, EntryRef, is_removed_shares};
 use super::collections::{self, VM_FIELDS_OF_HOST};
 use super::expiry::MARK_KEY;
 use super::packed::Document;
@@ -15,6 +14,7 @@ use super::path;
 use super::schema::Schema;
 use super::view::{DocumentView, EXISTENCE_KEY, Sibling, print_dot};
 use crate::clock::{ReplicaTable, Slot};
+use crate::crdt::cell::{CellKey, CellRef, EntryRef, is_removed_shares};
 use crate::crdt::collaborative::CHANGES;
 use crate::crdt::{FieldKind, Value, map};
 

@@ -1,7 +1,8 @@
 //! Layer 2: documents as packed cells, and writes to them.
 //!
 //! A document is a set of *cells*, and the state of a cell is its *entries*. Nodes store and send documents in this
-//! form. Start with [`cell`], then [`page`] (many cells in one allocation), then [`packed`] (many pages, one document).
+//! form. Start with [`cell`](crate::crdt::cell), then [`page`] (many cells in one allocation), then [`packed`] (many
+//! pages, one document).
 //!
 //! A [`schema`] declares the types of the fields, and `infer` infers the types of undeclared fields.
 //! [`plan`](plan::plan) turns a write into ops, and a [`view`] reads a document. For each field, `field` and `reading`
@@ -53,14 +54,12 @@ mod story_tests;
 pub mod toml;
 pub mod view;
 
+pub use crate::crdt::cell::{CellKey, CellRef, EntryRef};
 pub use address::{Address, AddressError};
 pub use builtin::builtin;
-pub use cell::{CellKey, CellRef, EntryRef};
 pub use folkmoot_base::address;
 pub use packed::Document;
 pub use plan::{Edit, PlanError, PlannedOp, Planner, Write, plan};
 pub use revision::{Patch, PatchError, Revision};
 pub use schema::{Field, Schema, SchemaError};
 pub use view::{DocumentView, FieldValue, Sibling, etag, exists};
-
-pub use crate::crdt::cell;

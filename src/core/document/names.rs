@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value as Json};
 
-use super::cell::{CellKey, CellRef};
 use super::edit::{Edit, PlanError, PlannedOp, Write};
 use super::packed::Document;
 use super::path;
 use super::schema::Schema;
 use super::view::exists;
+use crate::crdt::cell::{CellKey, CellRef};
 
 type Fields = Map<String, Json>;
 

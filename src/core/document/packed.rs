@@ -2,9 +2,9 @@
 
 use smallvec::SmallVec;
 
-use super::cell::{CellRef, Lookup};
 use super::page::{Cells, Page, Place, is_before};
 use super::page_list::PageList;
+use crate::crdt::cell::{CellRef, Lookup};
 
 /// The cells of a document, sorted by key.
 ///

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::cell::{CellKey, CellRef, entries_are_whole};
+use crate::crdt::cell::{CellKey, CellRef, entries_are_whole};
 
 /// A page that exceeds this size is split in two. On average, an edit moves at most half as many bytes.
 pub const PAGE_BYTES_MAX: usize = 4096;

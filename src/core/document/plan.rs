@@ -11,11 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value as Json};
 
 use super::address::collection_of;
-use super::cell::{CellRef, is_removed_shares};
 use super::collections::{self, Property};
 use super::decided::decided_cells;
 use super::draft::Drafts;
-pub use super::edit::{Edit, PlanError, PlannedOp, Write};
 use super::edit::{as_step, is_partial, is_set};
 use super::expiry::MARK_KEY;
 use super::field::{FieldPlan, Intent, Occasion};
@@ -26,10 +24,13 @@ use super::schema::{FIELDS_MAX, Schema, check_field_name};
 use super::view::{EXISTENCE_KEY, exists, for_each_field};
 use crate::clock::{Dot, ReplicaTable, Slot};
 use crate::crdt::based::Versioning;
+use crate::crdt::cell::{CellRef, is_removed_shares};
 use crate::crdt::field::continues_from;
 use crate::crdt::plan::Writer;
 use crate::crdt::text::TextEdit;
 use crate::crdt::{FieldKind, State, Value, counter};
+
+pub use super::edit::{Edit, PlanError, PlannedOp, Write};
 
 /// The context that a replica needs to plan a write.
 #[derive(Clone, Copy, Debug)]

@@ -6,10 +6,10 @@
 
 use serde_json::Value as Json;
 
-use super::cell::{CellKey, CellRef};
 use super::packed::Document;
 use super::schema::Field;
 use crate::clock::ReplicaTable;
+use crate::crdt::cell::{CellKey, CellRef};
 use crate::crdt::collaborative::{Cells, generations};
 use crate::crdt::counter::{self, Counter};
 use crate::crdt::extreme::{self, End};

@@ -25,20 +25,21 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-pub use folkmoot_base::named::Named;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 use serde_json::{Map, Value as Json, json};
 
 use super::address::check_collection;
-use super::cell::FIELD_BYTES_MAX;
 use super::evolution::FORMER_NAMES_MAX;
 use super::json::{JsonError, is_object, parse};
 use super::rule::{Rule, bounded_rules};
 use super::settings::{Criterion, Settings};
 use super::toml::from_toml;
 use super::view::present;
+use crate::crdt::cell::FIELD_BYTES_MAX;
 use crate::crdt::{FieldKind, Overflow, Resolver};
+
+pub use folkmoot_base::named::Named;
 
 /// The maximum number of fields in a schema or in a write.
 pub const FIELDS_MAX: usize = 1024;

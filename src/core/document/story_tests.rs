@@ -6,19 +6,19 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value as Json, json};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cell::EntryRef;
+use replicated_document::*;
+
 use super::draft::Drafts;
 use super::*;
 use crate::clock::{Dot, HybridTime, Slot};
 use crate::crdt::based::{Tips, Versioning};
+use crate::crdt::cell::EntryRef;
 use crate::crdt::collaborative::{Cells, Draft};
 use crate::crdt::text::{self, TextEdit};
 use crate::crdt::{FieldKind, Value};
 
 mod replicated_document;
 mod types;
-
-use replicated_document::*;
 
 #[test]
 fn every_type_round_trips_and_a_repeated_diff_writes_nothing() {

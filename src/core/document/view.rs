@@ -2,21 +2,22 @@
 
 use std::collections::BTreeMap;
 
-pub use folkmoot_base::conflict::{Sibling, present};
 use serde::Serialize;
 use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cell::{CellKey, CellRef, FIELD_BYTES_MAX, is_removed_shares};
 use super::expiry::is_expired;
 use super::packed::Document;
 use super::path;
 use super::reading::{self, in_use};
 use super::schema::{Field, Schema};
 use crate::clock::{Dot, ReplicaTable};
+use crate::crdt::cell::{CellKey, CellRef, FIELD_BYTES_MAX, is_removed_shares};
 use crate::crdt::field::TypedCell;
 use crate::crdt::value::integer_to_json;
 use crate::crdt::{FieldKind, Live, NoBase, Value, based, counter, map};
+
+pub use folkmoot_base::conflict::{Sibling, present};
 
 /// A read reserves room for this many fields at its start.
 const FIELDS_EXPECTED: usize = 16;

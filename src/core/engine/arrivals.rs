@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use super::hooks::Hooks;
 use crate::clock::{Clock, Dot, HybridTime, Slot};
-use crate::document::cell::is_removed_shares;
+use crate::crdt::cell::is_removed_shares;
 use crate::document::{CellRef, Document};
 use crate::engine::{Mutant, Now};
 

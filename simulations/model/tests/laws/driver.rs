@@ -6,7 +6,7 @@ use folkmoot_core::clock::{Dot, HybridTime, Incarnation, NodeId, ReplicaId, Repl
 use folkmoot_core::conflict::detector::InForce;
 use folkmoot_core::conflict::{ConflictDetector, CustomResolvers, Policies};
 use folkmoot_core::crdt::based::{self, Tips, Versioning};
-use folkmoot_core::document::cell::apply_op;
+use folkmoot_core::crdt::cell::apply_op;
 use folkmoot_core::document::draft::Drafts;
 use folkmoot_core::document::{self, Document, DocumentView, Edit, EntryRef, PlannedOp, Planner, Write, plan};
 use folkmoot_core::document::{Patch, Revision};

@@ -4,7 +4,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::clock::{Dot, HybridTime, Incarnation, NodeId, ReplicaId, ReplicaTable};
 use crate::crdt::based::{Tips, Versioning};
-use crate::document::cell::apply_op;
+use crate::crdt::cell::apply_op;
 use crate::document::draft::Drafts;
 use crate::document::{EntryRef, *};
 

@@ -103,7 +103,7 @@ pub(super) fn decision_of(id: &str, cx: &Context<'_>) -> Option<Map<String, Json
 /// The newest op of a document.
 fn newest_of(name: &str, cx: &Context<'_>) -> Option<(Dot, HybridTime)> {
     let entries = cx.documents.state.document(name)?.cells().flat_map(|cell| cell.entries());
-    let rank = |entry: &crate::document::cell::EntryRef<'_>| {
+    let rank = |entry: &crate::crdt::cell::EntryRef<'_>| {
         (entry.at, *cx.documents.state.replica_table().id(entry.dot.slot()), entry.dot.seq())
     };
     entries.max_by_key(rank).map(|entry| (entry.dot, entry.at))

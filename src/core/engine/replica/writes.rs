@@ -3,7 +3,7 @@
 
 use super::lend;
 use crate::clock::HybridTime;
-use crate::document::cell::is_removed_shares;
+use crate::crdt::cell::is_removed_shares;
 use crate::document::draft::Drafts;
 use crate::document::expiry::{MARK_KEY, plan_cleanup, plan_mark};
 use crate::document::{Address, CellRef, Document, PlannedOp, Write};

@@ -13,9 +13,9 @@
 
 use super::persist::Tree;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, Slot};
+use crate::crdt::cell::entries_are_whole;
 use crate::document::CellKey;
 use crate::document::batch::check_name;
-use crate::document::cell::entries_are_whole;
 use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer};
 
 /// A change of the replica's durable data.

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::State;
-use crate::document::cell::is_removed_shares;
+use crate::crdt::cell::is_removed_shares;
 use crate::document::{Document, leftovers};
 
 /// The time since which a deleted document has had leftovers on this node.

@@ -4,8 +4,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::State;
+use crate::crdt::cell::is_removed_shares;
 use crate::document::address::collection_of;
-use crate::document::cell::is_removed_shares;
 use crate::document::expiry::{MARK_KEY, marks};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{Document, exists};

@@ -3,7 +3,7 @@
 //! The writes of peers and the decisions of the voters are never refused.
 
 use super::WriteError;
-use crate::document::cell::is_removed_shares;
+use crate::crdt::cell::is_removed_shares;
 use crate::document::collections::{self, MAILBOXES, Property};
 use crate::document::{Address, PlannedOp};
 use crate::engine::state::State;

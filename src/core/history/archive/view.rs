@@ -12,8 +12,8 @@ use super::ranges::Ranges;
 use super::segment::{Kind, Omitted, PastOp, Segment};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::crdt::Value;
+use crate::crdt::cell::is_removed_shares;
 use crate::document::Document;
-use crate::document::cell::is_removed_shares;
 use crate::document::expiry::MARK_KEY;
 use crate::document::view::EXISTENCE_KEY;
 

@@ -10,8 +10,8 @@ use std::cell::Cell;
 use std::ops::Bound;
 
 use folkmoot_core::clock::Clock;
+use folkmoot_core::crdt::cell::is_removed_shares;
 use folkmoot_core::crdt::counter::is_needless;
-use folkmoot_core::document::cell::is_removed_shares;
 use folkmoot_core::document::{CellRef, Document, EntryRef, leftovers};
 use folkmoot_core::engine::state::Deleted;
 use folkmoot_core::engine::{Now, Replica};

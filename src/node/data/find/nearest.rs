@@ -10,8 +10,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use folkmoot_contract::{NEAREST_MAX, NearestQuery};
+use folkmoot_core::crdt::cell::FIELD_BYTES_MAX;
 use folkmoot_core::document::address::ID_BYTES_MAX;
-use folkmoot_core::document::cell::FIELD_BYTES_MAX;
 use folkmoot_core::document::path;
 use folkmoot_core::document::schema::EMBEDDING_FIELDS;
 use folkmoot_core::query::{Column, FILTER_BYTES_MAX, Fields, Reader};
