@@ -11,9 +11,7 @@ use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
 use folkmoot_core::engine::{LoadError, Loaded, Loader};
 
 use super::settings::RunError;
-use crate::store::{
-    self, Cipher, DataDir, Durability, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind, durable,
-};
+use crate::store::{self, Cipher, DataDir, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind, durable};
 
 /// The maximum number of bytes to recover from one tree of a damaged store.
 const SALVAGED_BYTES_MAX: usize = 256 << 20;
@@ -176,7 +174,7 @@ fn own_batches(
 fn open_and_load(dir: &DataDir, kind: StoreKind, salvaged: &WriteBatch) -> Result<((Store, Log), Loaded), LoadFailure> {
     let mut store = store::open(dir.path(), kind, dir.cipher())?;
     if !salvaged.is_empty() {
-        store.apply(salvaged, Durability::Durable).map_err(OpenError::from)?;
+        store.apply(salvaged).map_err(OpenError::from)?;
     }
     let log = Log::open(dir.path(), dir.cipher()).map_err(OpenError::from)?;
     let loaded = load(&store, &log).map_err(OpenError::from)?;

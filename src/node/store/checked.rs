@@ -18,7 +18,7 @@ use std::{fmt, io};
 
 use folkmoot_core::engine::rows::persist::{RowRef, StoreWrite, Tree, WriteBatch};
 
-use super::contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
+use super::contract::{Changed, KEY_BYTES_MAX, StoreError, Visit};
 use super::durable::{self, OpenPath};
 use super::encryption::{Cipher, rows};
 use super::record::{NUMBER_KEY, checksum_of, end_of, flat_key, seal, tree_checksum_key, tree_of, unseal};
@@ -27,8 +27,8 @@ use super::watermark::Watermark;
 
 /// A flat ordered map on a disk. Its methods may panic. The caller catches these panics.
 pub(super) trait Backend: Send {
-    /// Applies all writes or none. The value `None` removes a key.
-    fn write(&mut self, writes: &FlatWrites, durability: Durability) -> Result<(), StoreError>;
+    /// Applies all writes or none, and syncs them. The value `None` removes a key.
+    fn write(&mut self, writes: &FlatWrites) -> Result<(), StoreError>;
 
     /// Returns the first 8 bytes of each key's value. The result is `None` if the value is missing or too short.
     fn checksums(&self, keys: &mut dyn Iterator<Item = &Vec<u8>>) -> Result<Vec<Option<u64>>, StoreError>;
@@ -165,14 +165,14 @@ impl Store {
         }
     }
 
-    /// Writes all of a batch or nothing. A `Durable` batch, and every batch before it, survives a power cut. If a batch
-    /// writes a key twice, the last write counts.
-    pub fn apply(&mut self, batch: &WriteBatch, durability: Durability) -> Result<(), StoreError> {
-        self.write(self.flatten(batch.writes.iter().map(RowRef::Write))?, durability)
+    /// Writes all of a batch or nothing. Once this returns, the batch survives a power cut. If a batch writes a key
+    /// twice, the last write counts.
+    pub fn apply(&mut self, batch: &WriteBatch) -> Result<(), StoreError> {
+        self.write(self.flatten(batch.writes.iter().map(RowRef::Write))?)
     }
 
-    /// Rewrites the files if they are mostly empty. `live_bytes` is the approximate size of the records. Call this
-    /// only after a durable batch. A crash in between loses nothing.
+    /// Rewrites the files if they are mostly empty. `live_bytes` is the approximate size of the records. A crash in
+    /// between loses nothing.
     pub fn shrink(&mut self, live_bytes: u64) -> Result<(), StoreError> {
         let file_bytes = self.records_file.as_ref().and_then(|(file, _)| file.metadata().ok()).map_or(0, |it| it.len());
         if file_bytes <= EMPTY_BYTES + GROWTH_MAX * live_bytes {
@@ -215,7 +215,7 @@ impl Store {
         if self.stopped || self.backend.is_none() { self.reopen() } else { Ok(()) }
     }
 
-    fn write(&mut self, mut writes: FlatWrites, durability: Durability) -> Result<(), StoreError> {
+    fn write(&mut self, mut writes: FlatWrites) -> Result<(), StoreError> {
         self.prepare(writes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum())?;
         let tree_checksums = self.tree_checksums_after(&writes)?;
         for (tree, tree_checksum) in &tree_checksums {
@@ -224,12 +224,12 @@ impl Store {
         let number = self.number + 1;
         writes.insert(NUMBER_KEY.to_vec(), Some(number.to_le_bytes().to_vec()));
         let Some(backend) = &mut self.backend else { return Err(closed()) };
-        let result = catch(|| backend.write(&writes, durability)).map_err(|error| self.remember(error));
+        let result = catch(|| backend.write(&writes)).map_err(|error| self.remember(error));
         self.stopped = result.is_err();
         result?;
         self.tree_checksums.extend(tree_checksums);
         self.number = number;
-        if let (Durability::Durable, Some(watermark)) = (durability, &self.watermark) {
+        if let Some(watermark) = &self.watermark {
             watermark
                 .raise(self.redo_end.unwrap_or(number))
                 .map_err(|cause| StoreError::from_io(cause, Changed::Unknown))?;

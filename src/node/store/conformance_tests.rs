@@ -13,7 +13,7 @@ use super::contract::Visit;
 use super::encryption::rows;
 use super::open::{backend, store_dir};
 use super::record::flat_key;
-use super::{Changed, Cipher, Durability, KEY_BYTES_MAX, Store, StoreError, StoreKind, open};
+use super::{Changed, Cipher, KEY_BYTES_MAX, Store, StoreError, StoreKind, open};
 
 /// A disk that outlives the stores opened on it.
 struct Disk {
@@ -48,7 +48,7 @@ impl Disk {
         let key = self.flat_key(tree, key);
         let mut sealed = backend.read(&key).unwrap().unwrap();
         sealed[8] ^= 1;
-        backend.write(&[(key, Some(sealed))].into(), Durability::Durable).unwrap();
+        backend.write(&[(key, Some(sealed))].into()).unwrap();
     }
 }
 
@@ -82,7 +82,7 @@ pub(super) fn get(store: &Store, tree: Tree, key: &[u8]) -> Result<Option<Vec<u8
 pub(super) fn write(store: &mut Store, fill: impl FnOnce(&mut WriteBatch)) {
     let mut batch = WriteBatch::default();
     fill(&mut batch);
-    store.apply(&batch, Durability::Durable).unwrap();
+    store.apply(&batch).unwrap();
 }
 
 /// Writes records in which the value equals the key.
@@ -151,7 +151,7 @@ fn a_key_too_long_is_refused_with_its_whole_batch(disk: &Disk) {
     let mut batch = WriteBatch::default();
     batch.put(Tree::Meta, "short", "1");
     batch.put(Tree::Meta, vec![9; KEY_BYTES_MAX + 1], "2");
-    let error = store.apply(&batch, Durability::Durable).unwrap_err();
+    let error = store.apply(&batch).unwrap_err();
     assert!(matches!(error, StoreError::KeyTooLong { len } if len == KEY_BYTES_MAX + 1));
     assert_eq!(all(&store, Tree::Meta), []);
 }
@@ -177,9 +177,8 @@ fn a_store_agrees_with_a_map(disk: &Disk) {
                 batch.put(tree, key, value);
             }
         }
-        store.apply(&batch, if step % 8 == 0 { Durability::Durable } else { Durability::Buffered }).unwrap();
+        store.apply(&batch).unwrap();
         if step % 50 == 49 {
-            store.apply(&WriteBatch::default(), Durability::Durable).unwrap();
             drop(store);
             store = disk.open();
         }
@@ -251,7 +250,7 @@ fn a_record_that_is_missing_is_damage(disk: &Disk) {
     let mut store = disk.open();
     [Tree::Cells, Tree::Meta].into_iter().for_each(|tree| put(&mut store, tree, &["a", "b", "c"]));
     drop(store);
-    disk.raw().write(&[(disk.flat_key(Tree::Cells, b"b"), None)].into(), Durability::Durable).unwrap();
+    disk.raw().write(&[(disk.flat_key(Tree::Cells, b"b"), None)].into()).unwrap();
     let store = disk.open();
     assert_eq!(all(&store, Tree::Meta).len(), 3);
     let result = store.scan(Tree::Cells, &mut |_, _| ControlFlow::Continue(()));
@@ -278,12 +277,12 @@ struct Faulty {
 }
 
 impl Backend for Faulty {
-    fn write(&mut self, writes: &FlatWrites, durability: Durability) -> Result<(), StoreError> {
+    fn write(&mut self, writes: &FlatWrites) -> Result<(), StoreError> {
         if self.fails.swap(false, Relaxed) {
             let cause = std::io::Error::other("fault of a test");
             return Err(StoreError::Io { cause, changed: Changed::Nothing });
         }
-        self.backend.write(writes, durability)
+        self.backend.write(writes)
     }
 
     fn checksums(&self, keys: &mut dyn Iterator<Item = &Vec<u8>>) -> Result<Vec<Option<u64>>, StoreError> {
@@ -310,10 +309,10 @@ fn reads_and_writes_work_after_a_failed_write(disk: &Disk) {
     fails.store(true, Relaxed);
     let mut batch = WriteBatch::default();
     batch.put(Tree::Cells, "b", "b");
-    let error = store.apply(&batch, Durability::Durable).unwrap_err();
+    let error = store.apply(&batch).unwrap_err();
     assert!(matches!(error, StoreError::Io { changed: Changed::Nothing, .. }), "{error}");
     assert_eq!(all(&store, Tree::Cells), pairs(&[("a", "a")]));
-    store.apply(&batch, Durability::Durable).unwrap();
+    store.apply(&batch).unwrap();
     assert_eq!(all(&store, Tree::Cells), pairs(&[("a", "a"), ("b", "b")]));
 }
 

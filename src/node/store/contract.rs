@@ -10,16 +10,6 @@ pub const KEY_BYTES_MAX: usize = 1024;
 /// Takes a key and its value, and decides whether the scan goes on.
 pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
-/// The guarantee that an `apply` waits for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Durability {
-    /// The batch may be lost if the process or the machine stops before the next `Durable` batch. Only the newest
-    /// batches can be lost. A batch is never lost in part.
-    Buffered,
-    /// Survives a power cut.
-    Durable,
-}
-
 /// The state of the store after a failed `apply`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Changed {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
 
 use super::conformance_tests::{Random, get};
-use super::{Durability, Store, StoreKind, open};
+use super::{Store, StoreKind, open};
 
 #[test]
 fn a_killed_sled_store_keeps_whole_batches() {
@@ -74,12 +74,9 @@ fn writes_until_killed() {
     let mut store = open(Path::new(&dir), kind.parse().unwrap(), None).unwrap();
     let mut out = std::io::stdout();
     for n in generation(&store) + 1.. {
-        let durability = if n.is_multiple_of(3) { Durability::Buffered } else { Durability::Durable };
-        store.apply(&batch(n), durability).unwrap();
-        if durability == Durability::Durable {
-            writeln!(out, "\ndurable {n}").unwrap();
-            out.flush().unwrap();
-        }
+        store.apply(&batch(n)).unwrap();
+        writeln!(out, "\ndurable {n}").unwrap();
+        out.flush().unwrap();
     }
 }
 

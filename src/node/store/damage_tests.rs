@@ -11,7 +11,7 @@ use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
 
 use super::conformance_tests::{Random, cipher, write};
 use super::quarantine::copy_files;
-use super::{Cipher, Durability, OpenError, StoreError, StoreKind, open, quarantine, salvage};
+use super::{Cipher, OpenError, StoreError, StoreKind, open, quarantine, salvage};
 
 const RECORDS: u32 = 3000;
 const BATCH: u32 = 100;
@@ -106,7 +106,7 @@ fn read(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> bool {
     }
     let mut batch = WriteBatch::default();
     (0..RECORDS).step_by(7).for_each(|key| batch.put(tree(key), key.to_be_bytes(), value(key)));
-    store.apply(&batch, Durability::Durable).unwrap_or_else(&mut damaged);
+    store.apply(&batch).unwrap_or_else(&mut damaged);
     drop(store);
     match is_noticed {
         true => check_salvage(data_dir, kind, cipher),

@@ -8,7 +8,7 @@ use std::process::Command;
 use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
 
 use super::open::backend;
-use super::{Changed, Durability, Store, StoreError, StoreKind};
+use super::{Changed, Store, StoreError, StoreKind};
 
 #[test]
 #[ignore = "needs root and `mount`"]
@@ -60,7 +60,7 @@ fn write(store: &mut Store, n: u32) -> Result<(), StoreError> {
     for part in 0..16u32 {
         batch.put(Tree::Cells, [n.to_be_bytes(), part.to_be_bytes()].concat(), vec![n as u8; 20_000]);
     }
-    store.apply(&batch, Durability::Durable)
+    store.apply(&batch)
 }
 
 fn check(store: &Store, batches: u32) {

@@ -50,7 +50,7 @@ mod full_disk_tests;
 
 pub use checked::Store;
 pub use checked::flush::FlushStep;
-pub use contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
+pub use contract::{Changed, KEY_BYTES_MAX, StoreError, Visit};
 pub use datadir::{DataDir, DataDirError, READ_ONLY_ADVICE};
 pub use encryption::{CheckpointKeys, Cipher, Decryptor, Encryptor, EnvelopeError, KeyError};
 pub use history::HistoryDir;

@@ -1,14 +1,14 @@
 //! The redb backend (4.4): one table, one file.
 //!
 //! Every commit saves the allocator's state (`quick_repair`). Without this state, redb would scan the whole file after
-//! a crash. `quick_repair` requires a two-phase commit, so a durable batch takes two syncs.
+//! a crash. `quick_repair` requires a two-phase commit, so a batch takes two syncs.
 
 use std::path::Path;
 
 use redb::{Database, ReadableDatabase, TableDefinition, TableError};
 
 use super::checked::{Backend, FlatWrites, Order, ordered};
-use super::contract::{Changed, Durability, StoreError, Visit};
+use super::contract::{Changed, StoreError, Visit};
 use super::durable;
 use super::record::checksum_of;
 
@@ -16,27 +16,23 @@ pub(super) const FILE: &str = "records.redb";
 const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
 /// The cache is small, because the store is only read at the start.
 const CACHE_BYTES: usize = 8 << 20;
-/// When a buffered commit replaces pages, the old pages stay in memory and in the file until the next durable commit.
-/// So after this many bytes, a commit is made durable.
-const BUFFERED_BYTES_MAX: usize = 8 << 20;
 
 type Records = redb::ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 pub(super) struct Redb {
     db: Database,
-    buffered_bytes: usize,
 }
 
 impl Redb {
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         let db = Database::builder().set_cache_size(CACHE_BYTES).create(dir.join(FILE)).map_err(redb_error)?;
         durable::sync_dir(dir).map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
-        Ok(Self { db, buffered_bytes: 0 })
+        Ok(Self { db })
     }
 
-    fn commit(&self, writes: &FlatWrites, durability: redb::Durability) -> Result<(), redb::Error> {
+    fn commit(&self, writes: &FlatWrites) -> Result<(), redb::Error> {
         let mut transaction = self.db.begin_write()?;
-        transaction.set_durability(durability)?;
+        transaction.set_durability(redb::Durability::Immediate)?;
         transaction.set_quick_repair(true);
         let mut records = transaction.open_table(RECORDS)?;
         for (key, value) in writes {
@@ -62,16 +58,8 @@ impl Redb {
 }
 
 impl Backend for Redb {
-    fn write(&mut self, writes: &FlatWrites, durability: Durability) -> Result<(), StoreError> {
-        self.buffered_bytes +=
-            writes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum::<usize>();
-        let durable = durability == Durability::Durable || self.buffered_bytes > BUFFERED_BYTES_MAX;
-        let durability = if durable { redb::Durability::Immediate } else { redb::Durability::None };
-        self.commit(writes, durability).map_err(redb_error)?;
-        if durable {
-            self.buffered_bytes = 0;
-        }
-        Ok(())
+    fn write(&mut self, writes: &FlatWrites) -> Result<(), StoreError> {
+        self.commit(writes).map_err(redb_error)
     }
 
     fn checksums(&self, keys: &mut dyn Iterator<Item = &Vec<u8>>) -> Result<Vec<Option<u64>>, StoreError> {

@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use sled::{Batch, Db, IVec};
 
 use super::checked::{Backend, FlatWrites, Order, ordered};
-use super::contract::{Changed, Durability, StoreError, Visit};
+use super::contract::{Changed, StoreError, Visit};
 use super::durable;
 use super::record::checksum_of;
 
@@ -186,7 +186,7 @@ impl Backend for Sled {
         finish().map_err(|cause| StoreError::from_io(cause, Changed::Nothing))
     }
 
-    fn write(&mut self, writes: &FlatWrites, durability: Durability) -> Result<(), StoreError> {
+    fn write(&mut self, writes: &FlatWrites) -> Result<(), StoreError> {
         let (mut batch, mut partless) = (Batch::default(), Range::default());
         for (key, value) in writes {
             Self::split(&mut batch, key, value.as_deref(), self.parts(key, &mut partless)?);
@@ -197,11 +197,8 @@ impl Backend for Sled {
             self.count_use(key, parts.next().map_or(0, <[u8]>::len))?;
             parts.zip(1..).try_for_each(|(part, index)| self.count_use(&part_key(key, index), part.len()))?;
         }
-        if durability == Durability::Durable {
-            self.db.flush().map_err(sled_error)?;
-            self.file.sync_all().map_err(|cause| StoreError::from_io(cause, Changed::Unknown))?;
-        }
-        Ok(())
+        self.db.flush().map_err(sled_error)?;
+        self.file.sync_all().map_err(|cause| StoreError::from_io(cause, Changed::Unknown))
     }
 
     fn checksums(&self, keys: &mut dyn Iterator<Item = &Vec<u8>>) -> Result<Vec<Option<u64>>, StoreError> {
@@ -232,7 +229,7 @@ impl Backend for Sled {
 }
 
 fn config(dir: &Path) -> sled::Config {
-    // The flush timer is off, because `write` flushes when a batch must be durable.
+    // The flush timer is off, because `write` flushes each batch.
     sled::Config::new().path(dir).cache_capacity(CACHE_BYTES).flush_every_ms(None).segment_size(SEGMENT_BYTES)
 }
 
@@ -295,11 +292,11 @@ mod tests {
         let mut backend = Sled::open(dir.path()).unwrap();
         let key = b"\x01key".to_vec();
         for len in [200_000, 40_000, 10, 100_000] {
-            backend.write(&[(key.clone(), Some(vec![7; len]))].into(), Durability::Buffered).unwrap();
+            backend.write(&[(key.clone(), Some(vec![7; len]))].into()).unwrap();
             assert_eq!(backend.read(&key).unwrap(), Some(vec![7; len]));
             assert_eq!(backend.db.len(), 1 + (len - 1) / PART_BYTES);
         }
-        backend.write(&[(key, None)].into(), Durability::Buffered).unwrap();
+        backend.write(&[(key, None)].into()).unwrap();
         assert!(backend.db.is_empty());
     }
 }

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{RESERVE_BYTES, Store, check_free};
 use crate::store::encryption::rows;
 use crate::store::redo::{self, RedoReader, RedoWriter};
-use crate::store::{Changed, Durability, StoreError, durable};
+use crate::store::{Changed, StoreError, durable};
 
 /// The approximate maximum size of a batch.
 const BATCH_BYTES: usize = 1 << 20;
@@ -34,7 +34,7 @@ impl Store {
     /// row counts. After an error, the next write must be the same flush.
     pub fn flush(&mut self, mut rows: Vec<RowRef<'_>>, on_step: &mut dyn FnMut(FlushStep)) -> Result<(), StoreError> {
         let Some(dir) = self.dir.clone().filter(|_| batches(&rows).nth(1).is_some()) else {
-            return self.write(self.flatten(rows)?, Durability::Durable);
+            return self.write(self.flatten(rows)?);
         };
         if self.redo_end.is_none() {
             if let Some(cipher) = &self.cipher {
@@ -98,7 +98,7 @@ impl Store {
             if number > self.number {
                 // Each batch needs its sync. Otherwise sled could reuse the space of a page before the disk has the new
                 // version of this page.
-                self.write(batch, Durability::Durable)?;
+                self.write(batch)?;
                 on_step(FlushStep::Applied);
             }
         }
