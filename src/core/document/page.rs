@@ -95,11 +95,6 @@ impl Page {
         self.content.has_values()
     }
 
-    /// The memory that this page has allocated: its cells, spare capacity, and two reference counts.
-    pub fn allocated(&self) -> usize {
-        self.buffer.len() + 2 * size_of::<usize>()
-    }
-
     /// Returns true if `other` is a copy of this page and neither has changed since.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.buffer, &other.buffer)
@@ -280,6 +275,8 @@ mod tests {
         }
         let values: Vec<_> = page.cells().map(|cell| cell.packed).collect();
         assert_eq!(values, [&[b'a'; 10][..], &[b'b'; 20], &[b'c'; 30]]);
-        assert!(page.allocated() < 200, "{} bytes", page.allocated());
+        // The buffer has two reference counts in front of it.
+        let allocated = page.buffer.len() + 2 * size_of::<usize>();
+        assert!(allocated < 200, "{allocated} bytes");
     }
 }

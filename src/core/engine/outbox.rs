@@ -47,7 +47,6 @@ pub struct Statistics {
     pub commits: u64,
     pub flushes: u64,
     pub conflicts_detected: u64,
-    pub conflicts_ended: u64,
 }
 
 #[derive(Debug, Default)]

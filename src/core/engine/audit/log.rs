@@ -156,11 +156,6 @@ impl Audit {
         &self.counts
     }
 
-    /// The chains that were loaded from exports.
-    pub fn imported_chains(&self) -> &ImportedChains {
-        &self.imported_chains
-    }
-
     /// This node's own rows, sorted by key.
     pub fn records(&self) -> &BTreeMap<Vec<u8>, Vec<u8>> {
         &self.records

@@ -306,7 +306,6 @@ pub(super) fn emit_difference(difference: &Difference, out: &mut Outbox) {
         }
     }
     for conflict in &difference.ended {
-        out.statistics.conflicts_ended += 1;
         out.emit(Event::ConflictEnded(conflict.clone()));
     }
 }

@@ -262,11 +262,6 @@ impl Replica {
         self.out.incidents()
     }
 
-    /// The clock that stamps the writes of this node.
-    pub fn hybrid_clock(&self) -> &HybridClock {
-        &self.hybrid
-    }
-
     /// How far the host's clock is behind this node's writes, also those of its previous start, in ms. `None` if the
     /// difference is within the allowed skew.
     pub fn clock_behind_ms(&self, now: Now) -> Option<u64> {

@@ -150,10 +150,6 @@ impl Puller {
         self.current.as_ref().is_some_and(|pull| pull.link.is_some())
     }
 
-    pub fn waiting(&self) -> usize {
-        self.wanted.len()
-    }
-
     /// The factor for the time limit of a session with `peer`. A slow peer must not hold up a faster one.
     fn stall_factor(&self, peer: &NodeId) -> u64 {
         let peers = self.wanted.iter().chain(self.repair.iter().map(|(peer, ..)| peer)).chain([peer]);
