@@ -214,14 +214,13 @@ impl View {
         Past { view: self, at, segments, base, origin, omitted, is_complete, removals_since: None }
     }
 
-    /// The oldest or newest changes within `range`. The result exceeds `limit` only by changes with the same stamp as
-    /// the last one. So the next page can begin at the next stamp.
+    /// The oldest changes within `range`. The result exceeds `limit` only by changes with the same stamp as the last
+    /// one. So the next page can begin at the next stamp.
     pub fn changes(
         &self,
         selection: &Selection,
         range: RangeInclusive<HybridTime>,
         limit: usize,
-        newest_first: bool,
     ) -> Result<Vec<Changed>> {
         let mut merge = Merge::new(&self.segments_within(&range), self.replica_table(), selection, Clock::new());
         let (mut changes, mut range, mut trim_at) = (Vec::new(), range, limit);
@@ -232,11 +231,11 @@ impl View {
                 |(at, slot)| Changed { at, document: document.to_owned(), writer: *self.replica_table().id(slot) };
             changes.extend(writes_of(&mut ops).map(changed));
             if changes.len() > trim_at {
-                trim(&mut changes, &mut range, limit, newest_first);
+                trim(&mut changes, &mut range, limit);
                 trim_at = 2 * changes.len();
             }
         }
-        trim(&mut changes, &mut range, limit, newest_first);
+        trim(&mut changes, &mut range, limit);
         Ok(changes)
     }
 
@@ -349,10 +348,10 @@ fn writes_of(ops: &mut [PastOp<'_>]) -> impl Iterator<Item = (HybridTime, Slot)>
 }
 
 /// Sorts the changes. If there are enough for a page, narrows them and `range` to this page.
-fn trim(changes: &mut Vec<Changed>, range: &mut RangeInclusive<HybridTime>, limit: usize, newest_first: bool) {
-    changes.sort_unstable_by(|a, b| if newest_first { b.cmp(a) } else { a.cmp(b) });
+fn trim(changes: &mut Vec<Changed>, range: &mut RangeInclusive<HybridTime>, limit: usize) {
+    changes.sort_unstable();
     if let Some(last) = changes.get(limit.saturating_sub(1)) {
-        *range = if newest_first { last.at..=*range.end() } else { *range.start()..=last.at };
+        *range = *range.start()..=last.at;
         changes.retain(|change| range.contains(&change.at));
     }
 }

@@ -32,8 +32,7 @@ impl History {
     ) -> Result<bool, PastError> {
         let first = HybridTime(self.last_trusted_stamp(at)?.0.saturating_add(1));
         // Usually no segment has such a stamp, so this call reads no file.
-        Ok(!view.changes(selection, first..=HybridTime::MAX, 1, false)?.is_empty()
-            || view.base_is_ahead(selection, at)?)
+        Ok(!view.changes(selection, first..=HybridTime::MAX, 1)?.is_empty() || view.base_is_ahead(selection, at)?)
     }
 }
 

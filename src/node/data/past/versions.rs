@@ -162,7 +162,7 @@ pub async fn replay_of(
         while let Some(from) = next {
             // If no document is wanted, this is the only point at which the reader can end the replay.
             tokio::task::yield_now().await;
-            let mut changes = block_in_place(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE, false))?;
+            let mut changes = block_in_place(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE))?;
             next = changes.last().and_then(|last| last.at.0.checked_add(1)).map(HybridTime);
             changes.retain(|change| !is_internal(&change.document) && is_wanted(&change.document));
             let mut timelines = Timelines::new(&changes);
