@@ -135,6 +135,12 @@ impl<'a> Reader<'a> {
         Ok(self.array::<1>()?[0])
     }
 
+    /// Reads the byte that names the format, and refuses every format but `known`.
+    pub fn version(&mut self, known: u8) -> Result<(), DecodeError> {
+        let version = self.u8()?;
+        if version == known { Ok(()) } else { Err(DecodeError::Version(version)) }
+    }
+
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
         Ok(u64::from_le_bytes(self.array()?))
     }

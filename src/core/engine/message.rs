@@ -431,10 +431,7 @@ impl Message<'_> {
         references: &mut References,
     ) -> Result<Message<'a>, DecodeError> {
         let mut r = Reader::new(bytes);
-        match r.u8()? {
-            FORMAT_VERSION => {}
-            version => return Err(DecodeError::Version(version)),
-        }
+        r.version(FORMAT_VERSION)?;
         let message = match r.u8()? {
             HELLO => return Ok(Message::Hello(decode_serde(r.rest())?)),
             REFUSE => return Ok(Message::Refuse(decode_serde(r.rest())?)),

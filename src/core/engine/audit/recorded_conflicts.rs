@@ -108,10 +108,7 @@ fn encode(collection: &str, conflict: &Conflict) -> Vec<u8> {
 fn decode(id: &str, row: &[u8]) -> Result<(String, Conflict), DecodeError> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Utf8);
     let mut reader = Reader::new(row);
-    match reader.u8()? {
-        VERSION => {}
-        version => return Err(DecodeError::Version(version)),
-    }
+    reader.version(VERSION)?;
     let (collection, document) = (text(reader.slice()?)?, text(reader.slice()?)?);
     let field = reader.optional_slice()?.map(text).transpose()?;
     let rule = reader.optional_slice()?.map(text).transpose()?;

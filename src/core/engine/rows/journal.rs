@@ -170,10 +170,7 @@ impl<'a> PortableBatch<'a> {
 
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
-        match reader.u8()? {
-            FORMAT_VERSION => {}
-            version => return Err(DecodeError::Version(version)),
-        }
+        reader.version(FORMAT_VERSION)?;
         Self::new(reader.varint()?, reader.varint()?, reader.array()?, reader.rest())
     }
 

@@ -185,10 +185,7 @@ impl<'a> RecordRef<'a> {
     pub fn decode(row: &'a [u8]) -> Result<Self, DecodeError> {
         let (body, hash) = row.split_last_chunk::<32>().ok_or(DecodeError::Truncated)?;
         let mut reader = Reader::new(body);
-        let version = reader.u8()?;
-        if version != VERSION {
-            return Err(DecodeError::Version(version));
-        }
+        reader.version(VERSION)?;
         let kind = Kind::from_code(reader.u8()?).ok_or(DecodeError::Bounds("a kind"))?;
         let (index, at_ms) = (reader.varint()?, reader.varint()?);
         let actor = within(reader.str()?, TEXT_BYTES_MAX)?;

@@ -56,10 +56,7 @@ impl Base {
     /// Decodes a base, without checking its signatures. Check them with [`Base::verify`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
-        let version = reader.u8()?;
-        if version != VERSION {
-            return Err(DecodeError::Version(version));
-        }
+        reader.version(VERSION)?;
         let signed_head = SignedHead::decode(reader.slice()?)?;
         let (cut_at_ms, signature) = (reader.varint()?, reader.array()?);
         reader.finish()?;

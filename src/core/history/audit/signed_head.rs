@@ -78,10 +78,7 @@ impl SignedHead {
     /// Decodes a signed head, without checking the signature. Check it with [`SignedHead::verify`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
-        let version = reader.u8()?;
-        if version != VERSION {
-            return Err(DecodeError::Version(version));
-        }
+        reader.version(VERSION)?;
         let (node, index, hash) = (NodeId(reader.array()?), reader.varint()?, reader.array()?);
         let (at_ms, signature) = (reader.varint()?, reader.array()?);
         reader.finish()?;
