@@ -161,10 +161,6 @@ pub(crate) async fn wait_for_voters_with(clients: &[Client], is_enough: fn(usize
 
 impl Process {
     /// Starts node `index` and waits until it is ready.
-    pub async fn start(plan: &Plan, index: usize, join: Option<&str>) -> Result<Self, Error> {
-        Self::launch(plan, index, Launch { join: join.map(String::from), ..Launch::default() }).await
-    }
-
     pub(crate) async fn launch(plan: &Plan, index: usize, launch: Launch) -> Result<Self, Error> {
         let name = plan.names[index].clone();
         let log = plan.dir.join(format!("{name}.log"));
@@ -195,11 +191,6 @@ impl Process {
     pub fn ended(&mut self) -> Option<(ExitStatus, String)> {
         let status = self.child.try_wait().ok()??;
         Some((status, log_tail(&self.log)))
-    }
-
-    /// True until a call such as `ended` detects that the process has exited.
-    pub fn runs(&self) -> bool {
-        self.id().is_some()
     }
 
     /// The process id, or `None` after the exit of the process was detected.
