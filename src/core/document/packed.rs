@@ -72,11 +72,6 @@ impl Document {
         &self.pages
     }
 
-    /// Finds a page by its id.
-    pub fn page(&self, id: u32) -> Option<&Page> {
-        self.pages.iter().find(|page| page.id == id)
-    }
-
     /// All cells, including those that have only tombstones.
     pub fn cells(&self) -> impl Iterator<Item = CellRef<'_>> {
         Cursor { cells: Cells::default(), later: self.pages.iter() }
@@ -329,7 +324,8 @@ mod tests {
                 let touched = document.put(&key, &entries);
                 if remove { model.remove(&key); } else { model.insert(key, entries); }
                 let store = |id: u32, rows: &mut BTreeMap<u32, Vec<u8>>| {
-                    rows.insert(id, document.page(id).unwrap().bytes().to_vec());
+                    let page = document.pages().iter().find(|page| page.id == id).unwrap();
+                    rows.insert(id, page.bytes().to_vec());
                 };
                 match touched {
                     Touched::Page(id) => store(id, &mut rows),
