@@ -190,7 +190,8 @@ impl Runtime {
             }
             Output::Disconnect { peer, link, reason } => {
                 // A large cluster closes spare links in normal operation. The log still shows `link down`.
-                if replica.membership().wants_link(&peer) || !replica.members().contains_key(&peer) {
+                let is_spare = !replica.membership().wants_link(&peer) && replica.members().contains_key(&peer);
+                if !is_spare && reason != inquiry::ENDED {
                     tracing::warn!(peer = %peer.short(), reason, "closing the link");
                 }
                 if let Some(net) = &self.effects.net {

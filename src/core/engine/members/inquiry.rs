@@ -16,6 +16,7 @@ use crate::clock::{Clock, NodeId};
 use crate::document::CellKey;
 use crate::document::batch::OwnSlots;
 use crate::document::codec::DecodeError;
+use crate::document::view::EXISTENCE_KEY;
 use crate::engine::message::chunk::{CellName, read_cells};
 use crate::engine::message::{AskedClock, Compared, Goal, Message};
 use crate::engine::{Config, Event, Output};
@@ -24,7 +25,7 @@ use crate::engine::{Config, Event, Output};
 pub const CLOSED: &str = "it runs version 0.3, and its gate is still closed: upgrade all members of version 0.2, or \
                           run `folkmoot members open-gate --yes` on that host";
 /// The reason for closing the link after an inquiry.
-pub const ENDED: &str = "the gate is open, so the nodes link again";
+pub const ENDED: &str = "the gate of version 0.3 is open, so the nodes link again";
 /// The first protocol whose nodes need no inquiry, because they assume the same level.
 const ASSUMING_PROTOCOL: u16 = 3;
 /// The time between two questions, in ms.
@@ -92,7 +93,9 @@ impl Inquiry {
 
     fn ask(&mut self, now_ms: u64) -> Message<'static> {
         (self.session, self.due_ms) = (Some((now_ms, self.searched.clone())), now_ms + PAUSE_MS);
-        let goal = Goal::CatchUp { kept_until: Some(CellName { document: members_prefix(), key: Vec::new() }) };
+        // The peer accepts only the name of a cell that could exist. This one comes before those of all members.
+        let before_members = CellName { document: members_prefix() + "0", key: EXISTENCE_KEY.to_vec() };
+        let goal = Goal::CatchUp { kept_until: Some(before_members) };
         Message::SyncRequest {
             session: now_ms,
             goal,
