@@ -41,6 +41,11 @@ fn a_replay_restores_batches_catch_ups_and_the_collection_floor() {
     let (live, loaded) = (world.replica(1).state(), load_with(&world.disk(1), &world.nodes[1].log).unwrap());
     assert!(loaded.log.replayed > 0 && !live.floor().is_empty());
     let state = loaded.state;
+    let kept = state.feed().after(0);
+    assert!(
+        !kept.is_empty() && kept.iter().all(|change| &*change.name == "vms/1"),
+        "only its values compete: {kept:?}"
+    );
     let heads = |state: &State| Vec::from_iter(state.replica_table().iter().map(|(slot, _)| state.head(slot)));
     assert_eq!((state.checksum(), heads(&state), state.floor()), (live.checksum(), heads(live), live.floor()));
 }

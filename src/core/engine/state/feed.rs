@@ -47,6 +47,8 @@ pub(in crate::engine) struct Feed {
     start: u64,
     /// The furthest position of a reader. It would miss an addition to an entry that it has read.
     read: u64,
+    /// The number of changes that [`Feed::retain`] has looked at, and kept.
+    retained: usize,
 }
 
 impl Feed {
@@ -75,6 +77,14 @@ impl Feed {
             self.changes.shrink_to(CAPACITY_KEPT);
             self.start += count;
         }
+    }
+
+    /// Drops the new changes that no reader will need. Call this only before the feed has readers.
+    pub(super) fn retain(&mut self, is_needed: impl Fn(&Changed) -> bool) {
+        let end = self.end();
+        self.changes.extract_if(self.retained.., |change| !is_needed(change)).for_each(drop);
+        self.retained = self.changes.len();
+        (self.start, self.read) = (end - self.retained as u64, end);
     }
 
     /// The entry for a change of this document.

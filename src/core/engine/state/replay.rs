@@ -10,7 +10,7 @@ use crate::engine::rows::journal::{Change, PortableBatch};
 const UNKNOWN_REPLICA: DecodeError = DecodeError::Bounds("a replica that is not in the table");
 
 impl State {
-    /// Repeats a change from the log. Changes of other rows, and the end of a record, are left to the caller.
+    /// Repeats a change from the log. The caller handles the rows that are not part of the state.
     pub(in crate::engine) fn replay(&mut self, change: &Change<'_>) -> Result<(), DecodeError> {
         if !matches!(change, Change::Cell { .. }) {
             self.index_added();
@@ -27,7 +27,9 @@ impl State {
                 self.restore_clock(last.slot(), last.seq(), head);
             }
             Change::Floor(ref floor) => self.raise_floor(floor),
-            Change::Repaired | Change::Row { .. } | Change::End { .. } => {}
+            // A long log would otherwise leave an entry for each of its writes. See `finish_replay`.
+            Change::End { .. } => self.feed.retain(|change| change.is_stale || change.competition.is_some()),
+            Change::Repaired | Change::Row { .. } => {}
         }
         Ok(())
     }
