@@ -196,8 +196,10 @@ impl Sessions<'_> {
             return token;
         }
         // While a member is away, every start adds an unstable replica. Do not visit those that cannot fit anyway.
-        let newest =
-            [self.membership.own.slot].into_iter().chain(self.state.newest_rows()).map(|slot| (slot, seen.get(slot)));
+        let newest = [self.membership.own.slot]
+            .into_iter()
+            .chain(self.state.recency().newest_rows())
+            .map(|slot| (slot, seen.get(slot)));
         let newest = newest.filter(|(slot, seq)| *seq > stable.get(*slot)).take(TOKEN_REPLICAS_MAX + 1).collect();
         let token = SessionToken::of_read(&newest, self.state.replica_table(), stable);
         SessionToken { dropped: Some(Dropped::Reads), ..token }

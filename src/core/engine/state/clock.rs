@@ -26,18 +26,25 @@ pub(super) struct Rows {
     clock: Clock,
     /// By slot.
     heads: Vec<Head>,
-    noted: NotedRows,
+    digests: ClockDigests,
+    recency: Recency,
 }
 
-/// The rows at the last call of [`State::note_clock`].
+/// Computes the digest of a clock from its difference to a known one.
 #[derive(Debug, Default)]
-struct NotedRows {
+pub(in crate::engine) struct ClockDigests {
+    replica_hashes: Vec<u64>,
+    /// The clock at the last call of [`State::note_clock`], and its digest.
     clock: Clock,
     digest: u128,
-    /// For each slot, its *recency*: the size of the replica table at the last change of the row, or 0 for an empty
-    /// row. A row that has only appeared counts as being as old as its slot.
-    recency: Vec<u32>,
-    by_recency: BTreeSet<(u32, Slot)>,
+}
+
+/// The *recency* of a row is the size of the replica table at the row's last change, or 0 for an empty row. A row that
+/// has only appeared counts as being as old as its slot.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct Recency {
+    by_slot: Vec<u32>,
+    ordered: BTreeSet<(u32, Slot)>,
 }
 
 impl State {
@@ -72,8 +79,8 @@ impl State {
     /// The slot of a replica. A new replica gets the next slot. `None` if no slot is left.
     pub fn intern(&mut self, id: ReplicaId) -> Option<Slot> {
         let slot = self.replica_table.intern(id)?;
-        if self.replica_hashes.len() == slot.index() {
-            self.replica_hashes.push(fingerprint::replica_hash(&id));
+        if self.rows.heads.len() == slot.index() {
+            self.rows.digests.replica_hashes.push(fingerprint::replica_hash(&id));
             self.rows.heads.push((0, [0; 32]));
             self.journal.push(&Change::Replica(id));
         }
@@ -95,59 +102,80 @@ impl State {
 
     /// The digest of the clock. It is computed from replica ids, not from local slots.
     pub fn clock_digest(&self) -> u128 {
-        self.digest_of(&self.rows.clock)
+        self.rows.digests.of(&self.rows.clock)
     }
 
     /// The number of replicas with an op in this state.
     pub fn writer_count(&self) -> usize {
-        let new = self.rows.clock.differences(&self.rows.noted.clock).filter(|(slot, ..)| self.recency(*slot) == 0);
-        self.rows.noted.by_recency.len() + new.count()
+        let Rows { clock, digests, recency, .. } = &self.rows;
+        let new = clock.differences(&digests.clock).filter(|(slot, ..)| recency.of(*slot) == 0);
+        recency.ordered.len() + new.count()
     }
 
+    pub(in crate::engine) fn clock_digests(&self) -> &ClockDigests {
+        &self.rows.digests
+    }
+
+    pub(in crate::engine) fn recency(&self) -> &Recency {
+        &self.rows.recency
+    }
+
+    /// Brings the digest and the recency up to date with the clock.
+    pub(in crate::engine) fn note_clock(&mut self) {
+        let Rows { clock, digests, recency, .. } = &mut self.rows;
+        let changed: SmallVec<[_; 4]> = clock.differences(&digests.clock).collect();
+        for row @ (slot, new, old) in changed {
+            digests.digest = digests.changed(digests.digest, row);
+            digests.clock.set(slot, new);
+            recency.raise(slot, if old == 0 { slot.0 + 1 } else { self.replica_table.len() as u32 });
+        }
+    }
+
+    /// Like [`Recency::raise`], for a row of the store.
+    pub(super) fn restore_recency(&mut self, slot: Slot, recency: u32) {
+        self.rows.recency.raise(slot, recency);
+    }
+}
+
+impl ClockDigests {
     /// The digest of any clock with the slots of this state. It is 0 for the empty clock.
-    pub(in crate::engine) fn digest_of(&self, clock: &Clock) -> u128 {
+    pub fn of(&self, clock: &Clock) -> u128 {
         if clock.is_empty() {
             return 0;
         }
-        clock
-            .differences(&self.rows.noted.clock)
-            .fold(self.rows.noted.digest, |digest, row| self.changed_digest(digest, row))
+        clock.differences(&self.clock).fold(self.digest, |digest, row| self.changed(digest, row))
     }
 
-    /// The slots of the clock. Those that changed last come first.
-    pub(in crate::engine) fn newest_rows(&self) -> impl Iterator<Item = Slot> {
-        self.rows.noted.by_recency.iter().rev().map(|(_, slot)| *slot)
+    pub fn replica_hash(&self, slot: Slot) -> u64 {
+        self.replica_hashes[slot.index()]
     }
 
-    pub(in crate::engine) fn note_clock(&mut self) {
-        let changed: SmallVec<[_; 4]> = self.rows.clock.differences(&self.rows.noted.clock).collect();
-        for row @ (slot, new, old) in changed {
-            self.rows.noted.digest = self.changed_digest(self.rows.noted.digest, row);
-            self.rows.noted.clock.set(slot, new);
-            self.raise_recency(slot, if old == 0 { slot.0 + 1 } else { self.replica_table.len() as u32 });
-        }
-    }
-
-    pub(in crate::engine) fn recency(&self, slot: Slot) -> u32 {
-        self.rows.noted.recency.get(slot.index()).copied().unwrap_or(0)
-    }
-
-    pub(in crate::engine) fn raise_recency(&mut self, slot: Slot, new: u32) {
-        let old = self.recency(slot);
-        if new > old {
-            let NotedRows { recency, by_recency, .. } = &mut self.rows.noted;
-            recency.resize(recency.len().max(slot.index() + 1), 0);
-            recency[slot.index()] = new;
-            by_recency.remove(&(old, slot));
-            by_recency.insert((new, slot));
-        }
-    }
-
-    fn changed_digest(&self, digest: u128, (slot, new, old): (Slot, u64, u64)) -> u128 {
+    fn changed(&self, digest: u128, (slot, new, old): (Slot, u64, u64)) -> u128 {
         let hash = |seq: u64| match self.replica_hashes.get(slot.index()).filter(|_| seq > 0) {
             Some(replica) => fingerprint::entry_hash(*replica, seq, 0, HybridTime::default(), b"clock"),
             None => 0,
         };
         digest.wrapping_sub(hash(old)).wrapping_add(hash(new))
+    }
+}
+
+impl Recency {
+    /// The slots of the clock. Those that changed last come first.
+    pub fn newest_rows(&self) -> impl Iterator<Item = Slot> {
+        self.ordered.iter().rev().map(|(_, slot)| *slot)
+    }
+
+    pub fn of(&self, slot: Slot) -> u32 {
+        self.by_slot.get(slot.index()).copied().unwrap_or(0)
+    }
+
+    fn raise(&mut self, slot: Slot, new: u32) {
+        let old = self.of(slot);
+        if new > old {
+            self.by_slot.resize(self.by_slot.len().max(slot.index() + 1), 0);
+            self.by_slot[slot.index()] = new;
+            self.ordered.remove(&(old, slot));
+            self.ordered.insert((new, slot));
+        }
     }
 }

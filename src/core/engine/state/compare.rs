@@ -16,7 +16,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Named, State};
-use crate::clock::{Clock, Dot};
+use crate::clock::{Clock, Dot, HybridTime};
 use crate::document::{CellRef, Document, EntryRef};
 use crate::engine::fingerprint::{self, Shards};
 use crate::engine::message::chunk::StagedCell;
@@ -51,6 +51,40 @@ pub struct Repaired {
 }
 
 impl Scope {
+    /// Calls `each` for every entry in the scope, with its salted hash.
+    pub fn each_item<'a>(
+        &self,
+        documents: impl IntoIterator<Item = (&'a Arc<str>, &'a Document)>,
+        state: &State,
+        mut each: impl FnMut(&'a Arc<str>, CellRef<'a>, EntryRef<'a>, u64),
+    ) {
+        for (name, document) in documents {
+            let document_hash = fingerprint::document_hash(name);
+            if !self.holds(document_hash) {
+                continue;
+            }
+            for cell in document.cells() {
+                let cell_hash = fingerprint::cell_hash(document_hash, cell.key);
+                for entry in cell.entries().filter(|entry| self.meet.covers(entry.dot)) {
+                    if entry.value.is_none() && !self.holds_tombstone(entry.dot) {
+                        continue;
+                    }
+                    let hash = state.entry_hash(&entry, cell_hash);
+                    let salt = self.salt.wrapping_add(u64::from(entry.value.is_none()));
+                    each(name, cell, entry, xxh3_64_with_seed(&hash.to_le_bytes(), salt));
+                }
+            }
+        }
+    }
+
+    /// The hashes of the entries of these documents that are in the scope.
+    pub fn items(&self, documents: &[Named], state: &State) -> Vec<u64> {
+        let mut items = Vec::new();
+        let documents = documents.iter().map(|(name, document)| (name, document));
+        self.each_item(documents, state, |_, _, _, item| items.push(item));
+        items
+    }
+
     fn holds(&self, document_hash: u64) -> bool {
         self.shards.as_ref().is_none_or(|shards| shards.contains(fingerprint::shard_of(document_hash)))
     }
@@ -71,47 +105,13 @@ impl Scope {
 }
 
 impl State {
-    /// Calls `each` for every entry in the scope, with its salted hash.
-    pub(in crate::engine) fn each_item<'a>(
-        &self,
-        documents: impl IntoIterator<Item = (&'a Arc<str>, &'a Document)>,
-        scope: &Scope,
-        mut each: impl FnMut(&'a Arc<str>, CellRef<'a>, EntryRef<'a>, u64),
-    ) {
-        for (name, document) in documents {
-            let document_hash = fingerprint::document_hash(name);
-            if !scope.holds(document_hash) {
-                continue;
-            }
-            for cell in document.cells() {
-                let cell_hash = fingerprint::cell_hash(document_hash, cell.key);
-                for entry in cell.entries().filter(|entry| scope.meet.covers(entry.dot)) {
-                    if entry.value.is_none() && !scope.holds_tombstone(entry.dot) {
-                        continue;
-                    }
-                    let hash = self.entry_hash(&entry, cell_hash);
-                    let salt = scope.salt.wrapping_add(u64::from(entry.value.is_none()));
-                    each(name, cell, entry, xxh3_64_with_seed(&hash.to_le_bytes(), salt));
-                }
-            }
-        }
-    }
-
-    /// The hashes of the entries of these documents that are in the scope.
-    pub(in crate::engine) fn items(&self, documents: &[Named], scope: &Scope) -> Vec<u64> {
-        let mut items = Vec::new();
-        let documents = documents.iter().map(|(name, document)| (name, document));
-        self.each_item(documents, scope, |_, _, _, item| items.push(item));
-        items
-    }
-
     /// Drops the entries whose hashes are in `dead`, and returns how many were dropped. If `unchanged` is true, skips
     /// the documents that have changed since the comparison.
     pub(in crate::engine) fn strike(&mut self, scope: &Scope, dead: &BTreeSet<u64>, unchanged: bool) -> usize {
         let mut doomed: Vec<(Arc<str>, Vec<u8>, Dot)> = Vec::new();
         let documents = self.names_from(std::ops::Bound::Unbounded);
         let documents = documents.filter(|(_, document)| !unchanged || scope.holds_all_of(document));
-        self.each_item(documents, scope, |name, cell, entry, item| {
+        scope.each_item(documents, self, |name, cell, entry, item| {
             if dead.contains(&item) {
                 doomed.push((name.clone(), cell.key.to_vec(), entry.dot));
             }
@@ -156,7 +156,7 @@ impl State {
         let at = self.find_or_create(name);
         for cell in theirs {
             for entry in cell.entries.iter().map(|staged| staged.entry).filter(|entry| entry.value.is_some()) {
-                let ours = self.entry_at(at, cell.key, entry.dot);
+                let ours = entry_at(&self.stored(at).document, cell.key, entry.dot);
                 let wins = ours.as_ref().is_none_or(|(at, value)| (entry.at, entry.value) > (*at, value.as_deref()));
                 if !scope.meet.covers(entry.dot) || !wins {
                     continue;
@@ -183,29 +183,34 @@ impl State {
         self.journal.push(&Change::Repaired);
     }
 
-    /// Damages the first cell of a field: `keep` writes what remains of each entry.
-    #[cfg(test)]
-    pub(in crate::engine) fn rot(&mut self, document: &str, field: &str, keep: impl Fn(EntryRef<'_>, &mut Vec<u8>)) {
-        let cell = self.document(document).unwrap().cells_of(field).next().unwrap();
-        let (key, packed) = (cell.key.to_vec(), cell.packed.to_vec());
-        let at = self.find(document).unwrap();
-        self.change_cell(at, &key, |_, _| {});
-        self.change_cell(at, &key, |_, new| {
-            CellRef { key: &key, packed: &packed }.entries().for_each(|entry| keep(entry, new));
-        });
-        self.index_added();
-    }
-
-    fn entry_at(&self, at: u32, key: &[u8], dot: Dot) -> Option<(crate::clock::HybridTime, Option<Vec<u8>>)> {
-        let packed = self.stored(at).document.entries_of(key);
-        let entry = CellRef { key, packed }.entries().find(|entry| entry.dot == dot)?;
-        Some((entry.at, entry.value.map(<[u8]>::to_vec)))
-    }
-
     fn remove_entry(&mut self, at: u32, key: &[u8], dot: Dot) {
         self.change_cell(at, key, |old, packed| {
             let entries = CellRef { key, packed: old }.entries().filter(|entry| entry.dot != dot);
             entries.for_each(|entry| entry.encode_into(packed));
         });
     }
+}
+
+fn entry_at(document: &Document, key: &[u8], dot: Dot) -> Option<(HybridTime, Option<Vec<u8>>)> {
+    let packed = document.entries_of(key);
+    let entry = CellRef { key, packed }.entries().find(|entry| entry.dot == dot)?;
+    Some((entry.at, entry.value.map(<[u8]>::to_vec)))
+}
+
+/// Damages the first cell of a field: `keep` writes what remains of each entry.
+#[cfg(test)]
+pub(in crate::engine) fn rot(
+    state: &mut State,
+    document: &str,
+    field: &str,
+    keep: impl Fn(EntryRef<'_>, &mut Vec<u8>),
+) {
+    let cell = state.document(document).unwrap().cells_of(field).next().unwrap();
+    let (key, packed) = (cell.key.to_vec(), cell.packed.to_vec());
+    let at = state.find(document).unwrap();
+    state.change_cell(at, &key, |_, _| {});
+    state.change_cell(at, &key, |_, new| {
+        CellRef { key: &key, packed: &packed }.entries().for_each(|entry| keep(entry, new));
+    });
+    state.index_added();
 }

@@ -21,35 +21,40 @@ pub enum Deleted {
     At(u64),
 }
 
+/// The documents with cells that a sweep must free.
 #[derive(Debug, Default)]
-pub(super) struct Leftovers {
+pub struct Leftovers {
     /// `None` if the document has only records of removed increments.
     documents: BTreeMap<Arc<str>, Option<Deleted>>,
-    pub unsifted: Vec<Arc<str>>,
+    pub(super) unsifted: Vec<Arc<str>>,
     changes: u64,
 }
 
 impl Leftovers {
-    pub fn has(&self, name: &str) -> bool {
+    /// `None` if the document has no leftovers.
+    pub fn since(&self, name: &str) -> Option<Deleted> {
+        self.documents.get(name).copied().flatten()
+    }
+
+    /// Rises whenever a document gets leftovers or a record of removed increments.
+    pub fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
         self.documents.contains_key(name)
     }
 }
 
 impl State {
+    pub fn leftovers(&self) -> &Leftovers {
+        &self.leftovers
+    }
+
     /// The documents with leftovers or with records of removed increments, in the order of their names.
     pub fn leftovers_from<'a>(&'a self, from: Bound<&str>) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> {
         let names = self.leftovers.documents.range::<str, _>((from, Bound::Unbounded));
         names.filter_map(|(name, _)| Some((name, self.document(name)?)))
-    }
-
-    /// `None` if the document has no leftovers.
-    pub fn leftovers_since(&self, name: &str) -> Option<Deleted> {
-        self.leftovers.documents.get(name).copied().flatten()
-    }
-
-    /// Rises whenever a document gets leftovers or a record of removed increments.
-    pub fn leftover_changes(&self) -> u64 {
-        self.leftovers.changes
     }
 
     pub(super) fn queue_for_sifting(&mut self, at: u32) {

@@ -31,7 +31,6 @@ use std::sync::Arc;
 use conflicts::ConflictState;
 use index::DotIndex;
 use join::paired;
-use leftovers::Leftovers;
 use rows::DirtyRows;
 use table::{Names, Table};
 
@@ -52,7 +51,7 @@ use crate::engine::rows::journal::Journal;
 pub(super) use conflicts::NewSibling;
 pub(super) use feed::{Changed, Feed};
 pub(super) use index::Walk;
-pub use leftovers::Deleted;
+pub use leftovers::{Deleted, Leftovers};
 pub(super) use rows::ReplicaMark;
 pub(super) use snapshot::{Listing, Named};
 
@@ -91,7 +90,6 @@ pub struct Counts {
 #[derive(Debug, Default)]
 pub struct State {
     replica_table: ReplicaTable,
-    replica_hashes: Vec<u64>,
     rows: clock::Rows,
     floor: Clock,
     latest: HybridTime,
@@ -424,7 +422,7 @@ impl State {
     }
 
     pub(super) fn entry_hash(&self, entry: &EntryRef<'_>, cell_hash: u64) -> u128 {
-        let replica = self.replica_hashes[entry.dot.slot().index()];
+        let replica = self.clock_digests().replica_hash(entry.dot.slot());
         fingerprint::entry_hash(replica, entry.dot.seq(), cell_hash, entry.at, entry.value.unwrap_or_default())
     }
 

@@ -117,7 +117,7 @@ impl State {
         }
         self.restore_clock(slot, seq, (head_seq, head));
         self.floor.set(slot, reader.u64()?);
-        self.raise_recency(slot, u32::from_le_bytes(reader.array()?));
+        self.restore_recency(slot, u32::from_le_bytes(reader.array()?));
         Ok(())
     }
 
@@ -140,7 +140,7 @@ impl State {
         writer.u64(head_seq);
         writer.raw(&head);
         writer.u64(self.floor.get(slot));
-        writer.raw(&self.recency(slot).to_le_bytes());
+        writer.raw(&self.recency().of(slot).to_le_bytes());
         writer.bytes
     }
 

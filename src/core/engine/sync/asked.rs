@@ -11,7 +11,7 @@ const SUSPECTED_HEADS_MAX: usize = 4_096;
 
 /// Normally only the replicas that wrote last get a head. An older fork also makes the states diverge.
 pub(super) fn asked_clock(has_diverged: bool, cx: &LinkContext<'_>) -> AskedClock {
-    let newest = cx.state.newest_rows().take(if has_diverged {
+    let newest = cx.state.recency().newest_rows().take(if has_diverged {
         SUSPECTED_HEADS_MAX
     } else {
         cx.membership.members().active_rows()

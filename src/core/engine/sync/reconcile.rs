@@ -98,7 +98,7 @@ impl Puller {
             let mut documents = own.listing.next_group(budget);
             documents.retain(|(name, _)| scope.holds_document(name));
             budget.spend(documents.iter().map(|(_, document)| cost_of(document)).sum());
-            own.decoder.own.add(cx.state.items(&documents, scope));
+            own.decoder.own.add(scope.items(&documents, &cx.state));
         }
         let is_ready = |block: &mut Block| own.decoder.own.prepare(block.symbols.len(), budget);
         let Some(Block { symbols, is_last }) = own.waiting.take_if(is_ready) else { return };

@@ -132,7 +132,7 @@ impl Choice {
         let documents = group.0.iter().map(|(name, document)| (name, document));
         match items {
             Items::Entries(scope) => {
-                state.each_item(documents, scope, |name, cell, _, item| each(name, cell.key, item))
+                scope.each_item(documents, state, |name, cell, _, item| each(name, cell.key, item))
             }
             Items::Kept { session, until } => {
                 let cells = documents.flat_map(|(name, document)| document.cells().map(move |cell| (name, cell)));

@@ -12,19 +12,20 @@ use crate::engine::fixture::Fixture;
 use crate::engine::message::{Compared, Goal, Mode};
 use crate::engine::replica::lend;
 use crate::engine::state::State;
+use crate::engine::state::compare::rot;
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{Event, Incident};
 
 /// Simulates damaged memory: all entries of a cell of `document` are lost. No other data changes.
 fn lose(state: &mut State, document: &str, field: &str) {
-    state.rot(document, field, |_, _| {});
+    rot(state, document, field, |_, _| {});
 }
 
 /// Simulates damaged memory: a cell of `document` gets the value of the same cell in `other`.
 fn alter(state: &mut State, document: &str, field: &str, other: &str) {
     let cell = state.document(other).unwrap().cells_of(field).next().unwrap();
     let value = cell.valued().next().unwrap().value.unwrap().to_vec();
-    state.rot(document, field, |entry, packed| EntryRef { value: Some(&value), ..entry }.encode_into(packed));
+    rot(state, document, field, |entry, packed| EntryRef { value: Some(&value), ..entry }.encode_into(packed));
 }
 
 fn incidents(world: &TestCluster, node: usize) -> Vec<&Incident> {

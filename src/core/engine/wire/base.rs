@@ -85,7 +85,8 @@ impl Wire {
         let mut candidate = Candidate { clock: Clock::new(), round: 0, digest: EMPTY, resting: Vec::new() };
         if cx.durable.iter().nth(cx.config.limits.whole_clock_rows).is_some() {
             let resting = [(Role::Floor, cx.state.floor()), (Role::Freed, cx.freed)];
-            candidate.resting = resting.map(|(role, clock)| (role, clock.clone(), cx.state.digest_of(clock))).into();
+            candidate.resting =
+                resting.map(|(role, clock)| (role, clock.clone(), cx.state.clock_digests().of(clock))).into();
             candidate.clock.clone_from(cx.durable);
         }
         self.send_round(candidate, Vec::new(), step, cx);
@@ -127,9 +128,9 @@ impl Wire {
     }
 
     fn send_round(&mut self, mut ours: Candidate, mut rows: Vec<([u8; 5], u64)>, step: &mut Step, cx: &Context<'_>) {
-        ours.digest = cx.state.digest_of(&ours.clock);
+        ours.digest = cx.state.clock_digests().of(&ours.clock);
         if ours.digest != EMPTY && ours.round.is_multiple_of(CYCLE_ROUNDS) {
-            let newest = cx.state.newest_rows().take((cx.active_rows << ours.round).min(ROWS_MAX));
+            let newest = cx.state.recency().newest_rows().take((cx.active_rows << ours.round).min(ROWS_MAX));
             rows = Vec::from_iter(newest.map(|slot| {
                 let [key @ .., _, _, _] = cx.state.replica_table().id(slot).key().to_le_bytes();
                 (key, ours.clock.get(slot))

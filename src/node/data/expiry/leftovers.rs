@@ -77,7 +77,7 @@ impl Sweep {
     /// An idle node sweeps only once in a pause.
     fn start_if_due(&mut self, node: &DataNode, rounds: &Rounds, now: Now) -> bool {
         let replica = node.inner.replica.read();
-        let changes = replica.state().leftover_changes();
+        let changes = replica.state().leftovers().changes();
         let is_due = match self.needs_rounds() {
             true => rounds.has_ended && rounds.old.is_some(),
             false => changes != self.changes && !rounds.is_any_away,
@@ -110,7 +110,7 @@ impl Rules<'_> {
         let (mut due, waiting): (Vec<_>, Vec<_>) = records.partition(|cell| is_old(*cell) || is_over(*cell));
         self.has_waiting.set(self.has_waiting.get() || !waiting.is_empty());
         // After a long partition, the edit is old when the deletion arrives.
-        let was_listed = replica.state().leftovers_since(name).is_some_and(|since| match since {
+        let was_listed = replica.state().leftovers().since(name).is_some_and(|since| match since {
             Deleted::BeforeStart => true,
             Deleted::At(ms) => self.now.mono_ms().saturating_sub(ms) >= self.retention_ms,
         });
