@@ -352,6 +352,7 @@ mod tests {
             (0..40).for_each(|n| node.put(&format!("c/{n}"), json!({ "x": list })));
             let index = ["x.a", "x.b"].map(|name| FieldIndex { path: Path::dotted(name), index: Index::default() });
             let (prefix, built_to) = ("c/".to_owned(), Some("".into()));
+            node.state.read_changes(&mut indexes.position);
             indexes.tables.insert("c".into(), Table { prefix, built_to, indexes: index.into(), ..Default::default() });
             indexes.index_backlog(&mut lend!(indexes, node));
             assert_eq!(!indexes.of("c", lend!(documents, node)).is_empty(), is_built_at_once);
