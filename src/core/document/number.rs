@@ -180,6 +180,9 @@ mod tests {
             "18446744073709551616.0",
             "0.10000000000000001",
             "0.1000000000000000055511151231257827",
+            // The double ends in 0625. Python rounds that half to the even digit, and Rust rounds it up.
+            "10000000000000.062",
+            "10000000000000.063",
             "1e23",
             "5e-324",
             "1.7976931348623157e308",
@@ -216,8 +219,10 @@ mod tests {
             if check_numbers(text.as_bytes()).is_ok() {
                 let kept: f64 = text.parse().unwrap();
                 let (wanted, _) = significant(&text).unwrap();
-                let (found, _) = significant(&format!("{:.*e}", wanted.len().max(1) - 1, kept)).unwrap();
-                prop_assert_eq!(found, wanted);
+                let printed = |digits: usize| significant(&format!("{:.*e}", digits.max(1) - 1, kept)).unwrap().0;
+                // An exact half may also have been rounded up.
+                let halfway = wanted.parse::<u128>().ok().and_then(|wanted| Some((wanted.checked_mul(10)? - 5).to_string()));
+                prop_assert!(printed(wanted.len()) == wanted || halfway == Some(printed(DIGITS_MAX)), "{}", kept);
             }
         }
     }
