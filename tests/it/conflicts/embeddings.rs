@@ -64,7 +64,8 @@ async fn writes_succeed_while_the_endpoint_is_down_and_get_their_vectors_later()
         .await;
     merge(http, "knowledge/a", json!({ "content": "Tea" })).await;
     gets_vector(http, "knowledge/a", "Tea", "one").await;
-    assert!(cluster[0].stderr().contains("endpoint failed") && !cluster[0].stderr().contains(":secret"));
+    cluster[0].logs("endpoint failed").await;
+    assert!(!cluster[0].stderr().contains(":secret"));
 
     cluster[0].stop().await;
     let node = launch.with(format!("--embeddings={url}#two")).start().await;

@@ -238,6 +238,8 @@ async fn a_partition_shows_the_same_alerts_in_the_list_the_status_and_the_metric
         cluster.launch(launch).await;
     }
     cluster.voters(1).await;
+    // A node learns the voters before it has the data, and only the data names the members that it could lose.
+    cluster.agree().await;
     assert_eq!(firing(&cluster[1], &[]).await["health"]["score"], 100);
     cluster.partition(&[&[0], &[1]]).await;
     assert_eq!(firing(&cluster[0], &["partition"]).await["health"]["score"], 95);

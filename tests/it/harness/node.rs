@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::command::{Ended, Reaped, program_at, program_in, program_path, run_with_input};
 use super::http::Http;
-use super::wait::until;
+use super::wait::{eventually, until};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The documented time limit of a shutdown after SIGTERM.
@@ -293,6 +293,11 @@ impl Node {
     /// The stderr of this node since its first start.
     pub fn stderr(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// Waits for this text in the log. A thread of its own writes the lines, so an answer of the API can come first.
+    pub async fn logs(&self, text: &str) {
+        eventually(text, async || self.stderr(), |log| log.contains(text)).await;
     }
 
     /// The resident memory of the process.

@@ -134,7 +134,8 @@ async fn an_import_keeps_vms_running_and_completed_tasks_done() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn large_documents_and_values_of_the_wrong_type_are_restored() {
-    let mut cluster = Cluster::start(1).await;
+    let mut cluster = Cluster::busy().await;
+    cluster.add("sled").await;
     let http = &cluster[0].http;
     let schema = json!({ "fields": { "seen": { "type": "gset" }, "tags": { "type": "orset" } } });
     http.ask("PUT", "/v1/schemas/big", &[], schema.clone()).await.ok();

@@ -302,7 +302,7 @@ async fn damaged_files_raise_an_alert_and_the_newest_ones_are_kept() {
     node.restart().await;
     assert_eq!(node.http.get(&format!("/v1/docs/notes/a?at={at}")).await.status, 503);
     node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "history_damaged").await;
-    assert!(node.stderr().contains("a file of the history is damaged"));
+    node.logs("a file of the history is damaged").await;
     eventually("the kept file", async || file.with_added_extension("damaged").exists(), |exists| *exists).await;
     assert_eq!(std::fs::read(file.with_added_extension("damaged")).unwrap(), bytes);
 
@@ -333,7 +333,7 @@ async fn a_history_that_cannot_be_saved_raises_an_alert_until_it_is_saved() {
         node.http.delete("notes/a").await.ok();
     }
     node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "history_failed").await;
-    assert!(node.stderr().contains("the history cannot be saved"));
+    node.logs("the history cannot be saved").await;
     std::fs::remove_file(&dir).unwrap();
     std::fs::rename(&away, &dir).unwrap();
     node.http.shows("/v1/cluster", |view| view["alerts"] == json!([])).await;

@@ -257,5 +257,6 @@ async fn a_key_comes_from_a_file_a_variable_or_a_credential_and_is_never_shown()
     keyless.refused().await.failed(DENIED);
     node.launch = with(VARIABLE, &key);
     node.restart().await;
-    assert!(node.stderr().contains("are encrypted") && !node.stderr().contains(&key[8..24]));
+    node.logs("are encrypted").await;
+    assert!(!node.stderr().contains(&key[8..24]));
 }

@@ -298,7 +298,7 @@ async fn garbage_behind_the_last_record_is_ignored_with_a_warning() {
         log.bytes.extend([0xa5; 700]);
     });
     cluster.restart(0).await;
-    assert!(cluster[0].stderr().contains("behind the last complete record"));
+    cluster[0].logs("behind the last complete record").await;
     write(&cluster[0], &NOTES[2..]).await;
     cluster[0].kill();
     cluster.restart(0).await;
@@ -317,7 +317,7 @@ async fn an_unreadable_file_stops_the_start_only_if_the_store_needs_it() {
     assert!(cluster[0].launch.refused().await.failed(1).contains("1000000.log"));
     fs::rename(needed, flushed).unwrap();
     cluster.restart(0).await;
-    assert!(cluster[0].stderr().contains("cannot read an old file of the write-ahead log"));
+    cluster[0].logs("cannot read an old file of the write-ahead log").await;
     has_all_notes(&cluster[0]).await;
 }
 

@@ -65,7 +65,7 @@ async fn a_rolled_back_node_raises_an_alert_reuses_no_dot_and_loses_nothing() {
         let alert = alert_of(&cluster[1], "rolled_back").await;
         assert_eq!((&alert["ours"], &alert["peer"]), (&json!(0), &json!(cluster[0].id())), "{alert}");
         assert!(alert["text"].as_str().unwrap().contains("rolled back or copied"), "{alert}");
-        assert!(cluster[1].stderr().contains("rolled back or copied"), "{}", cluster[1].stderr());
+        cluster[1].logs("rolled back or copied").await;
 
         cluster.all_joined().await;
         cluster.agree().await;
