@@ -92,9 +92,15 @@ pub fn rotated(rotation: &Rotation) -> String {
                  client that connects over TLS fails from now on, even with a valid token. `folkmoot token ls` lists \
                  them. Clients that use the socket are not affected";
     }
-    for name in &rotation.missed {
+    for name in rotation.missed.iter().filter(|name| !rotation.missed_ephemeral.contains(name)) {
         let advice = "write the new string into its join file, or give it to --join. Then restart that node";
         text += &format!("\n{} missed the rotation: {advice}", word(name));
+    }
+    if !rotation.missed_ephemeral.is_empty() {
+        let advice = "an ephemeral host that has ended needs nothing. If one was only cut off, it cannot connect when \
+                      it returns, and refuses writes. Replace it, or restart it with the new string to save its last \
+                      writes";
+        text += &format!("\n{} missed the rotation: {advice}", word(&rotation.missed_ephemeral.join(", ")));
     }
     text
 }

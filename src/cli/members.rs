@@ -46,7 +46,8 @@ pub enum MembersCommand {
         /// Do not rotate the cluster key. The member can then come back, and join strings keep working
         #[arg(long)]
         keep_key: bool,
-        /// Also remove a member that still runs, for example on a host that an attacker controls
+        /// Also remove a member that still runs, for example on a host that an attacker controls. The key is rotated
+        /// even if other members are off, and these then need a new join string
         #[arg(long, conflicts_with = "keep_key")]
         force: bool,
     },
@@ -107,6 +108,10 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
                 Ok(known) => &known.node,
                 // An expired member is not listed.
                 Err(_) if yes && member.parse::<folkmoot_core::clock::NodeId>().is_ok() => &member,
+                Err(Error::Nothing(cause)) if force => {
+                    let advice = "To keep out a host that has left or expired, run `folkmoot keys rotate --ca`";
+                    return Err(Error::Nothing(format!("{cause}. {advice}")));
+                }
                 Err(error) => return Err(error),
             };
             let evicted = client.members().evict(node, &actor_name(None), keep_key, force).await?;
@@ -176,6 +181,10 @@ fn eviction_preview(member: &MemberView, force: bool) -> String {
         "alive" if !force => {
             format!("{who} is not lost. Stop it first, run `folkmoot members leave` on it, or add --force and --yes")
         }
+        _ if force => format!(
+            "This would remove {who} from the cluster, and rotate the cluster key. Members that are off or cut off \
+             would need a new join string. To evict it, add --yes"
+        ),
         _ => format!(
             "This would remove {who} from the cluster, and rotate the cluster key unless you add --keep-key. If the \
              member joins again, its unreplicated writes are copied to the cluster. To evict it, add --yes"
@@ -188,7 +197,8 @@ fn eviction(member: &str, evicted: &Evicted) -> String {
     match (&evicted.rotation, &evicted.rotation_error) {
         (Some(rotation), _) => format!("{removed}\n{}", rotated(rotation)),
         (_, Some(error)) => format!(
-            "{removed}, but it can still connect: {}\nRun `folkmoot keys rotate` when the other members are reachable",
+            "{removed}, but it can still connect: {}\nRun `folkmoot keys rotate` when the other members are reachable, \
+             or at once if the host is in the wrong hands",
             word(error)
         ),
         (None, None) => removed,

@@ -62,6 +62,10 @@ pub struct Rotation {
     pub fingerprint: String,
     /// True if the certificate authority of the API was replaced too.
     pub ca_replaced: bool,
-    /// The names of the members that did not confirm the new key. They may need a new join string.
+    /// The names of the members that did not confirm the new key, including permanent members that have expired. They
+    /// may need a new join string.
     pub missed: Vec<String>,
+    /// Those of `missed` that are ephemeral. Usually their hosts have ended, and need nothing.
+    #[serde(default)]
+    pub missed_ephemeral: Vec<String>,
 }

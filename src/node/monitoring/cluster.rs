@@ -64,7 +64,8 @@ impl Cluster {
         self.members.recover_voters(version)
     }
 
-    /// Evicts a member that may still run. The key is rotated first, so that the member loses its links.
+    /// Evicts a member that may still run. The key is rotated first, so that the member loses its links. Only a
+    /// majority of the voters must take part. The result names the other members that now need a new join string.
     pub async fn expel(&self, member: NodeId, by: &str) -> Result<Rotation, ClusterError> {
         self.members.expel(member, by).await
     }

@@ -19,7 +19,8 @@ static KEEP_KEY: Parameter =
     Parameter::flag("keep_key", "Do not rotate the cluster key. If the member comes back, it joins like a new one.");
 static FORCE: Parameter = Parameter::flag(
     "force",
-    "Also remove a member that still runs. The key is rotated first, so this needs a cluster key.",
+    "Also remove a member that still runs, and rotate the key even if permanent members miss the rotation. This needs \
+     a cluster key.",
 );
 static WRITERS: Parameter = Parameter::number(
     "writers",
@@ -52,7 +53,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .for_admins()
         .description(
             "Removes a lost member from the cluster, so that the others stop waiting for it. A quorum decides. Then \
-             rotates the cluster key, unless another member would miss the rotation.",
+             rotates the cluster key, unless a permanent member would miss the rotation.",
         )
         .takes(&[&BY, &KEEP_KEY, &FORCE])
         .problems_of(&[OF_QUORUMS])

@@ -48,7 +48,9 @@ impl From<KeysError> for Problem {
     fn from(error: KeysError) -> Self {
         let kind = match error {
             KeysError::Lock(error) => return error.into(),
-            KeysError::NoKey | KeysError::NoAddress | KeysError::LockedOut | KeysError::NeedsVoter => Kind::WrongState,
+            KeysError::NoKey | KeysError::NoAddress | KeysError::LockedOut | KeysError::NeedsVoters(_) => {
+                Kind::WrongState
+            }
             KeysError::NoCluster => Kind::NotReady,
             KeysError::Busy => Kind::Busy,
             KeysError::WouldMiss(_) => Kind::NoQuorum,

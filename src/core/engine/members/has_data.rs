@@ -5,6 +5,8 @@
 //! either, because a node stores the id before it catches up.
 
 use super::{Membership, MembershipView};
+use crate::clock::NodeId;
+use crate::engine::Liveness;
 use crate::engine::rows::keys::HAS_DATA;
 use crate::engine::rows::persist::{Tree, WriteBatch};
 
@@ -57,8 +59,13 @@ impl MembershipView<'_> {
 
     /// True if this node has the data, and has met another member since its start or is the only member. Until then,
     /// the node may lack acknowledged writes, because its disk may have been restored from a copy.
+    ///
+    /// An ephemeral member counts only until it has had the time to answer. It has often ended together with this node.
     pub fn has_caught_up(&self) -> bool {
-        let alone = || !self.members().present().any(|id| id != self.own.id.node);
+        let has_waited = self.membership.freshness.woke_ms.is_none();
+        let has_ended =
+            |id: &NodeId| has_waited && self.members().is_ephemeral(id) && self.liveness(id) == Liveness::Down;
+        let alone = || self.members().present().all(|id| id == self.own.id.node || has_ended(&id));
         self.membership.cluster().is_some() && self.has_data() && (self.membership.has_synced || alone())
     }
 }

@@ -214,6 +214,23 @@ fn all_ephemeral_members_together_count_as_one_copy() {
     assert_eq!([0, 2].map(|writer| copies(&mut world, writer)), [2, 1]);
 }
 
+#[test]
+fn after_a_restart_a_node_waits_for_a_permanent_member_but_only_briefly_for_an_ephemeral_one() {
+    for expiry in [Expiry::PERMANENT, Expiry::EPHEMERAL] {
+        let mut world = TestCluster::new(2);
+        world.nodes[1].replica.config.expiry = expiry;
+        world.announce(1);
+        world.run(5_000);
+        world.partition(&[0], &[1]);
+        world.restart(0, None);
+        world.run(5_000);
+        assert!(!world.replica(0).membership().has_caught_up(), "the other member may answer soon");
+        world.run(7_000);
+        assert!(world.replica(0).members().is_present(&world.id(1)));
+        assert_eq!(world.replica(0).membership().has_caught_up(), expiry.is_ephemeral);
+    }
+}
+
 /// Node 0 renews a document every 100 ms. The messages to the `late` nodes wait.
 fn renew(world: &mut TestCluster, late: &[usize], are_frozen: bool, ms: u64) {
     for _ in 0..ms / 100 {

@@ -29,12 +29,16 @@ pub enum KeysError {
     /// Another rotation is running.
     #[error("another rotation is running. Wait for its end, and then check `folkmoot keys show`")]
     Busy,
-    /// These members did not answer, so the key stays.
+    /// These permanent members did not answer, so the key stays.
     #[error("the key was not rotated, because these members did not answer: {}", .0.join(", "))]
     WouldMiss(Vec<String>),
-    /// The cluster has no quorum without the excluded member, so the key stays.
-    #[error("the key was not rotated, because the cluster has no quorum without this member. Add members first")]
-    NeedsVoter,
+    /// These voters would not get the new key, and the others are no majority. So the key stays.
+    #[error(
+        "the key was not rotated, because the cluster would have no quorum without these voters: {}. Bring back the \
+         voters that are off, or add members that may vote and wait until `folkmoot voters` lists them. Then try again",
+        .0.join(", ")
+    )]
+    NeedsVoters(Vec<String>),
     /// The lock for rotations was not granted.
     #[error(transparent)]
     Lock(LockError),

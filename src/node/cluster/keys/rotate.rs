@@ -7,14 +7,15 @@
 //!
 //! If this node crashes before step 3, the old key stays in use. If it crashes later, the others follow as soon as they
 //! hear from any node that has switched.
+//!
+//! Every rotation needs a majority of the voters. Beyond that, [`Rotate`] says which members may miss it.
 
 use std::time::Duration;
 
 use folkmoot_contract::Rotation;
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::Liveness;
 use folkmoot_core::engine::members::eviction::NotLost;
-use folkmoot_core::engine::paxos::Voter;
+use folkmoot_core::engine::{Liveness, Replica};
 use folkmoot_fleet::Host;
 
 use super::KeysError;
@@ -33,8 +34,9 @@ use crate::secret::Secret;
 const LOCK: &str = "members/cluster-key";
 /// If a node crashes during its rotation, the next rotation waits this long.
 const LEASE: Duration = Duration::from_secs(3);
-/// The time to wait for the lock. It covers the three waits of another rotation: 1 + 5 + 5 s.
-const LOCK_WAIT: Duration = Duration::from_secs(15);
+/// The time to wait for the lock. It covers the waits of another rotation: 1 + 5 s for each of two offers, and 5 s for
+/// the switch.
+const LOCK_WAIT: Duration = Duration::from_secs(18);
 /// The time to wait for a member that this node cannot reach. Another member may reach it.
 const DETOUR_WAIT: Duration = Duration::from_secs(1);
 /// The time for a reachable member to store a change and to answer.
@@ -48,8 +50,20 @@ pub enum Rotate {
     Key,
     /// Also replace the CA seed. Clients then no longer trust the API, until they get the new CA.
     KeyAndCa,
-    /// Do not give the new key to the named node. Keep the old key if any other member would miss the new one.
+    /// Do not give the new key to the named node. Keep the old key if a permanent member would miss the new one.
     Without(NodeId),
+    /// Do not give the new key to the named node, and replace the key even if other members miss the new one.
+    LockOut(NodeId),
+}
+
+impl Rotate {
+    /// The node that must not get the new key.
+    fn excluded(self) -> Option<NodeId> {
+        match self {
+            Self::Key | Self::KeyAndCa => None,
+            Self::Without(node) | Self::LockOut(node) => Some(node),
+        }
+    }
 }
 
 impl Members {
@@ -85,7 +99,7 @@ impl Members {
                 if let Some(refusal) = planned.err().filter(|refusal| !matches!(refusal, NotLost::Alive(_))) {
                     return Err(refusal.into());
                 }
-                let rotation = members.keys().rotate(Rotate::Without(member)).await?;
+                let rotation = members.keys().rotate(Rotate::LockOut(member)).await?;
                 node.inner
                     .wait_until(ANSWER_WAIT, || {
                         node.inner.replica.read().membership().liveness(&member) != Liveness::Alive
@@ -125,33 +139,40 @@ impl Keys {
     }
 
     async fn rotate_under_lock(&self, kind: Rotate) -> Result<Rotation, KeysError> {
-        let (members, unreachable) = self.members_and_unreachable(kind);
-        let needs_all = matches!(kind, Rotate::Without(_));
-        if needs_all && !unreachable.is_empty() {
-            return Err(KeysError::WouldMiss(self.names(&unreachable)));
+        let members = self.members(kind);
+        let unreachable = self.node.look(|replica| replica.membership().unreachable().to_vec());
+        self.check_may_miss(kind, &unreachable)?;
+        let (mut id, mut lacking) = self.offer(kind, &members).await?;
+        self.check_may_miss(kind, &lacking)?;
+        // A recipient keeps its links. If it runs but cannot take the key, for example because its disk has failed, it
+        // also keeps its link to the excluded node, and passes all writes on. So it must not be a recipient.
+        let stuck = self.reached(&lacking);
+        if kind.excluded().is_some() && !stuck.is_empty() {
+            let others: Vec<NodeId> = members.iter().filter(|node| !stuck.contains(node)).copied().collect();
+            (id, lacking) = self.offer(kind, &others).await?;
+            lacking.extend(stuck);
+            self.check_may_miss(kind, &lacking)?;
         }
-        let key = self.next_key(kind, members.clone());
-        let id = key.id();
-        self.change_keys(move |ring| ring.add_next(key)).await?;
-        let has_key = |holding: Holding| holding.has(id);
-        let reachable: Vec<NodeId> = members.iter().filter(|node| !unreachable.contains(node)).copied().collect();
-        self.wait_for_members(&members, DETOUR_WAIT, has_key).await;
-        self.wait_for_members(&reachable, ANSWER_WAIT, has_key).await;
-        let lacking = self.lacking(&members, has_key);
-        if needs_all && !lacking.is_empty() || self.includes_half_of_the_voters(&lacking) {
-            return Err(KeysError::WouldMiss(self.names(&lacking)));
-        }
-        if matches!(kind, Rotate::Without(member) if self.includes_half_of_the_voters(&[member])) {
-            return Err(KeysError::NeedsVoter);
-        }
+        self.check_quorum_without(|node| lacking.contains(node) || kind.excluded() == Some(*node))?;
         self.change_keys(move |ring| ring.switch_to(id)).await?;
         // Never report a rotation that did not happen. An overlapping rotation may have won, with the old CA seed.
         if self.keeper.ring.read().current.as_ref().map(Key::id) != Some(id) {
             return Err(KeysError::Busy);
         }
         let holders: Vec<NodeId> = members.into_iter().filter(|node| !lacking.contains(node)).collect();
-        self.wait_for_members(&holders, ANSWER_WAIT, |holding| holding.current >= id).await;
+        self.wait_for_reached(&holders, |holding| holding.current >= id).await;
         Ok(self.report(id, kind))
+    }
+
+    /// Offers a new key to these members. Returns the key, and the members that have not confirmed it.
+    async fn offer(&self, kind: Rotate, members: &[NodeId]) -> Result<(KeyId, Vec<NodeId>), KeysError> {
+        let key = self.next_key(kind, members.to_vec());
+        let id = key.id();
+        self.change_keys(move |ring| ring.add_next(key)).await?;
+        let has_key = move |holding: Holding| holding.has(id);
+        self.node.inner.wait_until(DETOUR_WAIT, || self.lacking(members, has_key).is_empty()).await;
+        self.wait_for_reached(members, has_key).await;
+        Ok((id, self.lacking(members, has_key)))
     }
 
     fn next_key(&self, kind: Rotate, recipients: Vec<NodeId>) -> Key {
@@ -163,22 +184,31 @@ impl Keys {
 
     fn report(&self, id: KeyId, kind: Rotate) -> Rotation {
         // Read the members again, because a node that joined during the rotation has missed it too.
-        let (members, _) = self.members_and_unreachable(kind);
-        let missed = self.names(&self.lacking(&members, |holding| holding.current >= id));
-        tracing::info!(number = id.number, ?missed, "rotated the cluster key");
-        Rotation { number: id.number, fingerprint: id.fingerprint(), ca_replaced: kind == Rotate::KeyAndCa, missed }
-    }
-
-    fn members_and_unreachable(&self, kind: Rotate) -> (Vec<NodeId>, Vec<NodeId>) {
+        let lacking = self.lacking(&self.members(kind), |holding| holding.current >= id);
         let replica = self.node.inner.replica.read();
-        let members: Vec<NodeId> = replica.members().present().filter(|node| kind != Rotate::Without(*node)).collect();
-        let unreachable =
-            replica.membership().unreachable().iter().filter(|node| members.contains(node)).copied().collect();
-        (members, unreachable)
+        let expired = may_return(&replica).into_iter().filter(|node| kind.excluded() != Some(*node));
+        let missed = names_of(&replica, lacking.iter().copied().chain(expired));
+        let ephemeral = lacking.iter().copied().filter(|node| replica.members().is_ephemeral(node));
+        let missed_ephemeral = names_of(&replica, ephemeral);
+        drop(replica);
+        tracing::info!(number = id.number, ?missed, "rotated the cluster key");
+        let ca_replaced = kind == Rotate::KeyAndCa;
+        Rotation { number: id.number, fingerprint: id.fingerprint(), ca_replaced, missed, missed_ephemeral }
     }
 
-    async fn wait_for_members(&self, members: &[NodeId], wait: Duration, is_done: impl Fn(Holding) -> bool) {
-        self.node.inner.wait_until(wait, || self.lacking(members, &is_done).is_empty()).await;
+    /// The members that should get the new key.
+    fn members(&self, kind: Rotate) -> Vec<NodeId> {
+        self.node.look(|replica| replica.members().present().filter(|node| kind.excluded() != Some(*node)).collect())
+    }
+
+    /// Those of the nodes that this node or a voter reaches.
+    fn reached(&self, nodes: &[NodeId]) -> Vec<NodeId> {
+        self.node.look(|replica| nodes.iter().filter(|node| replica.membership().is_reached(node)).copied().collect())
+    }
+
+    /// Waits until `is_done` is true for all of these members that can still be reached.
+    async fn wait_for_reached(&self, members: &[NodeId], is_done: impl Fn(Holding) -> bool) {
+        self.node.inner.wait_until(ANSWER_WAIT, || self.reached(&self.lacking(members, &is_done)).is_empty()).await;
     }
 
     /// The other members for which `is_done` is not known to be true.
@@ -188,18 +218,36 @@ impl Keys {
         members.iter().filter(lacks).copied().collect()
     }
 
-    /// True if the cluster would lose its quorum without these nodes.
-    fn includes_half_of_the_voters(&self, nodes: &[NodeId]) -> bool {
+    /// Fails if this kind of rotation must not leave one of these members behind. An ephemeral member never holds up a
+    /// rotation, because one that does not answer has usually ended.
+    fn check_may_miss(&self, kind: Rotate, nodes: &[NodeId]) -> Result<(), KeysError> {
+        let Rotate::Without(excluded) = kind else { return Ok(()) };
         let replica = self.node.inner.replica.read();
-        let is_lost = |voter: &&Voter| {
-            nodes.contains(&voter.node) || replica.members().get(&voter.node).is_some_and(|member| member.left)
-        };
-        let mut sets =
-            replica.ballots().voters().into_iter().flat_map(|voters| voters.next.iter().chain([&voters.set]));
-        sets.any(|set| 2 * set.iter().filter(is_lost).count() >= set.len())
+        let permanent = nodes.iter().copied().filter(|node| *node != excluded && !replica.members().is_ephemeral(node));
+        let names = names_of(&replica, permanent);
+        if names.is_empty() { Ok(()) } else { Err(KeysError::WouldMiss(names)) }
     }
 
-    fn names(&self, nodes: &[NodeId]) -> Vec<String> {
-        names_of(&self.node.inner.replica.read(), nodes.iter().copied())
+    /// Fails if the cluster would have no quorum without the nodes that do not get the key.
+    fn check_quorum_without(&self, misses_key: impl Fn(&NodeId) -> bool) -> Result<(), KeysError> {
+        let replica = self.node.inner.replica.read();
+        let is_lost = |node: &NodeId| misses_key(node) || replica.members().get(node).is_some_and(|member| member.left);
+        let sets = replica.ballots().voters().into_iter().flat_map(|voters| voters.next.iter().chain([&voters.set]));
+        for set in sets {
+            let lost = names_of(&replica, set.iter().map(|voter| voter.node).filter(is_lost));
+            if 2 * lost.len() >= set.len() {
+                return Err(KeysError::NeedsVoters(lost));
+            }
+        }
+        Ok(())
     }
+}
+
+/// The permanent members that have expired, and that no other host has replaced. They are no longer listed, so the
+/// operator would not think of them.
+fn may_return(replica: &Replica) -> Vec<NodeId> {
+    let members = replica.members();
+    let is_replaced = |name: &str| members.current().any(|(_, member)| member.name == name);
+    let expired = members.iter().filter(|(_, member)| member.has_expired() && !member.expiry.is_ephemeral);
+    expired.filter(|(_, member)| !is_replaced(&member.name)).map(|(node, _)| *node).collect()
 }

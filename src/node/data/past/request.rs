@@ -1,7 +1,7 @@
 //! Checks a request for a restore, and starts the restore.
 
 use folkmoot_contract::{RestoreReport, RestoreRequest};
-use folkmoot_core::clock::HybridTime;
+use folkmoot_core::clock::{HybridTime, NodeId};
 use folkmoot_core::document::view::exists;
 use folkmoot_core::engine::Liveness;
 use folkmoot_core::history::archive::Selection;
@@ -17,7 +17,8 @@ use crate::{History, WriteError};
 #[derive(Default)]
 pub(super) struct Unreached {
     pub names: Vec<String>,
-    /// True if at least half of all members are unreached. So at most one side of a partition gets `false`.
+    /// True if at least half of the permanent members are unreached. So at most one side of a partition gets `false`.
+    /// Ephemeral members do not count, because many of them can end at once.
     pub are_many: bool,
 }
 
@@ -73,7 +74,29 @@ impl History {
         let is_silent = |node: &_| {
             replica.membership().liveness(node) != Liveness::Alive || replica.peers().neighbours().any(|n| n == *node)
         };
-        let names = names_of(&replica, replica.unheard(now).filter(is_silent));
-        Unreached { are_many: !names.is_empty() && 2 * names.len() >= replica.members().present().count(), names }
+        let silent: Vec<NodeId> = replica.unheard(now).filter(is_silent).collect();
+        let is_permanent = |node: &NodeId| !replica.members().is_ephemeral(node);
+        let permanent = replica.members().present().filter(is_permanent).count();
+        let are_many = !silent.is_empty() && 2 * silent.iter().copied().filter(is_permanent).count() >= permanent;
+        Unreached { are_many, names: names_of(&replica, silent.into_iter()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::TestCluster;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_a_permanent_member_can_take_the_majority_from_a_restore() {
+        for is_ephemeral in [true, false] {
+            let started =
+                TestCluster::start_with(2, |index, node| node.vote(index == 0).ephemeral(is_ephemeral && index == 1));
+            let cluster = started.await.unwrap();
+            let _cut = cluster.partition(&[&[&cluster.nodes()[1]]]);
+            for (node, other, are_many) in [(0, "node-2", !is_ephemeral), (1, "node-1", true)] {
+                let unreached = cluster.nodes()[node].history().catch_up_with_live_members().await;
+                assert_eq!((unreached.names, unreached.are_many), (vec![other.to_owned()], are_many));
+            }
+        }
     }
 }

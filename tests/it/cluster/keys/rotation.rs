@@ -2,11 +2,12 @@
 
 use std::cell::Cell;
 use std::fs;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use super::{invite, is_told_to_join_again, key_number, keyed, open, restart};
-use crate::harness::{Cluster, Node, eventually};
+use crate::harness::{Cluster, Node, eventually, stays};
 
 async fn links_lost(node: &Node) -> f64 {
     node.http.metric("folkmoot_net_links_down_total").await
@@ -189,4 +190,91 @@ async fn a_member_that_crashes_between_the_offer_and_the_switch_needs_no_new_str
     restart(&mut cluster[2], &[]).await;
     cluster[2].http.shows("/v1/keys", |keys| keys["number"] == 2).await;
     cluster.all_joined().await;
+}
+
+/// Starts one voter, and one further member for each list of flags.
+async fn keyed_with(members: &[&[&str]]) -> Cluster {
+    let (mut cluster, string) = keyed(1).await;
+    for flags in members {
+        let launch = open(cluster.next("sled")).joining(&string);
+        cluster.launch(flags.iter().fold(launch, |launch, flag| launch.with(*flag))).await;
+    }
+    cluster.all_joined().await;
+    cluster.agree().await;
+    cluster
+}
+
+/// Checks that a new write of the first node does not reach this node.
+async fn gets_no_more_data(cluster: &Cluster, node: usize) {
+    cluster[node].logs("the cluster key was rotated").await;
+    cluster[0].http.put("secrets/new", json!({})).await.ok();
+    let is_missing = async || assert_eq!(cluster[node].http.get("/v1/docs/secrets/new").await.status, 404);
+    stays(Duration::from_secs(2), is_missing).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_without_a_vote_locks_out_a_stolen_host_while_others_are_off() {
+    let (spot, off, stolen, asked) = (1, 2, 3, 4);
+    let mut cluster = keyed_with(&[&["--ephemeral"], &["--vote=off"], &["--vote=off"], &["--vote=off"]]).await;
+    cluster[off].kill();
+    sees_down(&cluster[asked], 1).await;
+    // Nobody has noticed this end when the rotation begins.
+    cluster[spot].kill();
+    let removed = cluster[asked].cli(&["members", "rm", "node-3", "--yes", "--force"]).await;
+    assert!(removed.ok().contains("\nnode-2 missed the rotation: write the new string"), "{removed:?}");
+    assert!(removed.ok().contains("\nnode-1 missed the rotation: an ephemeral host that has ended"), "{removed:?}");
+    gets_no_more_data(&cluster, stolen).await;
+    cluster[stolen].kill();
+
+    // The advice works, also for an ephemeral host that has not ended after all.
+    restart(&mut cluster[spot], &[]).await;
+    cluster[spot].logs("the cluster key was rotated").await;
+    cluster[spot].stop().await;
+    let new = invite(&cluster[asked]).await;
+    for node in [spot, off] {
+        restart(&mut cluster[node], &[&new]).await;
+        cluster[node].http.shows("/v1/docs/secrets/new", |_| true).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for the expiry"]
+async fn an_eviction_rotates_the_key_beside_an_ended_ephemeral_host_and_names_an_expired_member() {
+    let mut cluster = keyed_with(&[&["--ephemeral"], &["--vote=off", "--expire-after=5s"], &["--vote=off"]]).await;
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    let has_expired = |view: &Value| view["members"].as_array().unwrap().iter().all(|it| it["name"] != "node-2");
+    cluster[0].http.shows("/v1/cluster", has_expired).await;
+    sees_down(&cluster[0], 2).await;
+    let evicted = cluster[0].cli(&["members", "rm", "node-3", "--yes", "--json"]).await.json();
+    assert_eq!(evicted["rotation"]["missed"], json!(["node-1", "node-2"]), "{evicted}");
+    assert_eq!(evicted["rotation"]["missed_ephemeral"], json!(["node-1"]));
+    assert_eq!(key_number(&cluster[0]).await, 2);
+    let unlisted = cluster[0].cli(&["members", "rm", "node-2", "--yes", "--force"]).await;
+    assert!(unlisted.stderr.contains("run `folkmoot keys rotate --ca`"), "{unlisted:?}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_that_cannot_store_the_new_key_passes_no_data_to_a_stolen_host() {
+    let cluster = keyed_with(&[&["--ephemeral"], &["--vote=off"]]).await;
+    fs::create_dir(cluster[1].launch.data_dir.join("cluster.keys.tmp")).unwrap();
+    let evicted = cluster[0].cli(&["members", "rm", "node-2", "--yes", "--force", "--json"]).await.json();
+    assert_eq!(evicted["rotation"]["missed"], json!(["node-1"]), "{evicted}");
+    gets_no_more_data(&cluster, 2).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_forced_eviction_that_would_cost_the_quorum_names_the_voters_and_works_when_one_is_back() {
+    let (mut cluster, _) = keyed(3).await;
+    cluster[1].stop().await;
+    sees_down(&cluster[0], 1).await;
+    let command = ["members", "rm", "node-2", "--yes", "--force"];
+    assert!(cluster[0].cli(&command).await.failed(5).contains("without these voters: node-1, node-2. Bring back"));
+    assert_eq!(key_number(&cluster[0]).await, 1);
+    restart(&mut cluster[1], &[]).await;
+    cluster.all_joined().await;
+    cluster[0].cli(&command).await.ok();
+    gets_no_more_data(&cluster, 2).await;
 }
