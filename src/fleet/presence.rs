@@ -111,6 +111,11 @@ impl Presence {
     }
 }
 
+/// True if these edits of the document with this name only change the key of one node, as a silence does.
+pub fn changes_only_presence(name: &str, edits: &[Edit]) -> bool {
+    matches!((Presence::of(name), edits), (Some(presence), [Edit::SetKey { field, .. }]) if field == presence.nodes)
+}
+
 fn is_true(value: Option<&[u8]>) -> bool {
     value
         .and_then(|bytes| folkmoot_core::crdt::Value::decode(bytes).ok())

@@ -19,12 +19,14 @@ use crate::host::{FellBehind, Host, either};
 const LOOK_MS: u64 = 250;
 /// The longest such time.
 const IDLE_MS_MAX: u64 = 60_000;
+/// The longest such time while the node cannot write.
+const UNWRITABLE_MS_MAX: u64 = 1_000;
 
 /// Checks the services that this node owns or has taken over, until the node stops.
 pub async fn monitor<H: Host, P: Prober>(host: H, prober: P) {
     let me = host.look(|replica| replica.config().name.clone());
     let (changes, services, scheduler) = (host.changes(), BTreeMap::new(), Scheduler::new(host.clone()));
-    let mut monitor = Monitor { host, prober, me, changes, services, scheduler };
+    let mut monitor = Monitor { host, prober, me, changes, services, scheduler, cannot_write: false };
     monitor.read_all();
     let prefix = format!("{COLLECTION}/");
     while !monitor.host.is_stopping() {
@@ -55,6 +57,8 @@ struct Monitor<H, P> {
     /// The services by document name. A service with an invalid definition has no watcher.
     services: BTreeMap<Arc<str>, Option<Watcher>>,
     scheduler: Scheduler<H, Arc<str>>,
+    /// True if the node refused writes at the last look.
+    cannot_write: bool,
 }
 
 impl<H: Host, P: Prober> Monitor<H, P> {
@@ -108,8 +112,14 @@ impl<H: Host, P: Prober> Monitor<H, P> {
     /// Starts the jobs that are due, as far as the limits allow. Returns the time until the next call, in ms.
     fn start_due(&mut self) -> u64 {
         let (now, services) = (self.host.now(), &mut self.services);
-        if !services.is_empty() {
-            self.host.look(|replica| services.values_mut().flatten().for_each(|it| it.begin_if_due(replica, now)));
+        let cannot_write = !services.is_empty()
+            && self.host.look(|replica| {
+                services.values_mut().flatten().for_each(|it| it.begin_if_due(replica, now));
+                replica.membership().cannot_write(&replica.id().node)
+            });
+        // The last reports of this node stand again, although they lack the results that it could not write.
+        if std::mem::replace(&mut self.cannot_write, cannot_write) && !cannot_write {
+            services.values_mut().flatten().filter_map(|it| it.duty.as_mut()).for_each(|duty| duty.is_urgent = true);
         }
         self.follow_duties();
         let idle_ms = self.scheduler.start_due(|name| {
@@ -124,7 +134,8 @@ impl<H: Host, P: Prober> Monitor<H, P> {
             })
         });
         let due_ms = self.services.values().flatten().map(Watcher::due_ms).min().unwrap_or(u64::MAX);
-        idle_ms.min(due_ms.saturating_sub(now.mono_ms()).clamp(LOOK_MS, IDLE_MS_MAX))
+        let idle_ms_max = if cannot_write { UNWRITABLE_MS_MAX } else { IDLE_MS_MAX };
+        idle_ms.min(due_ms.saturating_sub(now.mono_ms()).clamp(LOOK_MS, idle_ms_max))
     }
 
     /// Returns true if there was one to retract.

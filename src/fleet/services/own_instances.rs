@@ -1,6 +1,8 @@
 //! The instances of one node, and the workflow that checks them and runs their recovery commands.
+//!
+//! A result that the node cannot write stays here. The node answers with it, and writes it as soon as it can.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,7 +11,7 @@ use std::time::Duration;
 use folkmoot_core::document::Write;
 
 use super::events::{EventKind, ServiceEvent};
-use super::instance::{Instance, InstanceBreaker, InstanceHealth};
+use super::instance::{INSTANCES, Instance, InstanceBreaker, InstanceHealth};
 use super::jobs::{Signal, yield_now};
 use super::scheduler::{Attempt, Done, Prober, Scheduler, Timing};
 use super::status::Health;
@@ -19,6 +21,9 @@ use crate::write::WriteError;
 
 /// The longest sleep of the workflow. A change of an instance wakes it earlier.
 const IDLE_MS_MAX: u64 = 60_000;
+/// The pause after a failed write. The next result may be an hour away, and the other members trust the document again
+/// as soon as this node can write.
+const RETRY_MS: u64 = 1_000;
 
 /// The instances of this node. The second part of each key is the service: a restored disk can repeat an id.
 #[derive(Debug, Default)]
@@ -27,6 +32,14 @@ pub struct OwnInstances {
     by_check: BTreeMap<(String, String), Arc<OwnInstance>>,
     definitions: u64,
     inbox: Arc<Inbox>,
+    changes: Arc<UnwrittenChanges>,
+}
+
+/// The instances that have changed although their documents have not, by the names of these documents.
+#[derive(Debug, Default)]
+struct UnwrittenChanges {
+    names: Mutex<BTreeSet<Arc<str>>>,
+    signal: Signal,
 }
 
 /// The definitions that have begun or ended since the workflow last looked.
@@ -46,6 +59,9 @@ pub struct OwnInstance {
     /// The results in the document. This and `heartbeats` have one entry for each check.
     published: Mutex<Vec<InstanceHealth>>,
     heartbeats: Vec<Signal>,
+    /// The newer results that the node could not write, by the index of their check.
+    unwritten: Mutex<BTreeMap<usize, InstanceHealth>>,
+    changes: Arc<UnwrittenChanges>,
     /// Locked until a result is written, so that an older result cannot replace a newer one.
     results: Mutex<Results>,
     has_ended: AtomicBool,
@@ -81,6 +97,8 @@ struct Checker<H, P> {
     instances: BTreeMap<u64, Arc<OwnInstance>>,
     /// The instances whose recovery commands wait for their turn.
     recoveries: VecDeque<u64>,
+    /// The instances with results that the node could not write.
+    unwritten: BTreeSet<u64>,
 }
 
 impl OwnInstances {
@@ -94,7 +112,7 @@ impl OwnInstances {
         find(&self.by_id, id)
     }
 
-    /// All instances, with their published status.
+    /// All instances, with their latest results.
     pub fn all(&self) -> impl Iterator<Item = Instance> {
         self.by_id.values().map(|own| own.current())
     }
@@ -102,6 +120,25 @@ impl OwnInstances {
     /// The instance whose check has this id.
     pub fn with_check(&self, check_id: &str) -> Option<Arc<OwnInstance>> {
         find(&self.by_check, check_id)
+    }
+
+    /// Adds the results that the node could not write. Pass `stored` to [`Self::replace`] first.
+    pub fn with_latest_results(&self, stored: Arc<Instance>) -> Arc<Instance> {
+        match self.by_id.get(&(stored.id.clone(), stored.service.clone())) {
+            Some(own) if own.has_unwritten() => Arc::new(own.current()),
+            _ => stored,
+        }
+    }
+
+    /// The names of the documents whose instances have changed without a write since the last call.
+    pub fn take_unwritten_changes(&self) -> BTreeSet<Arc<str>> {
+        std::mem::take(&mut *locked(&self.changes.names))
+    }
+
+    /// Completes when [`Self::take_unwritten_changes`] may have a new name. Only one caller can wait.
+    pub fn until_unwritten_change(&self) -> impl Future<Output = ()> + Send + use<> {
+        let changes = self.changes.clone();
+        async move { changes.signal.wait().await }
     }
 
     /// Follows a change of one document.
@@ -121,7 +158,7 @@ impl OwnInstances {
         }
         let Some(new) = new else { return };
         self.definitions += 1;
-        let own = Arc::new(OwnInstance::new(new.clone(), self.definitions));
+        let own = Arc::new(OwnInstance::new(new.clone(), self.definitions, self.changes.clone()));
         self.by_id.insert(id(new), own.clone());
         self.by_check.extend(checks(new).into_iter().map(|check| (check, own.clone())));
         self.inbox.add(own);
@@ -130,7 +167,7 @@ impl OwnInstances {
     /// The workflow that checks these instances until the node stops. Run it once.
     pub fn check<H: Host, P: Prober>(&self, host: H, prober: P) -> impl Future<Output = ()> + Send + use<H, P> {
         let (scheduler, instances, recoveries) = (Scheduler::new(host.clone()), BTreeMap::new(), VecDeque::new());
-        Checker { host, prober, scheduler, instances, recoveries }.run(self.inbox.clone())
+        Checker { host, prober, scheduler, instances, recoveries, unwritten: BTreeSet::new() }.run(self.inbox.clone())
     }
 }
 
@@ -142,7 +179,7 @@ impl Inbox {
 }
 
 impl OwnInstance {
-    fn new(instance: Arc<Instance>, number: u64) -> Self {
+    fn new(instance: Arc<Instance>, number: u64, changes: Arc<UnwrittenChanges>) -> Self {
         let Instance { spec, checks: published, .. } = &*instance;
         let checks = spec.checks.iter().zip(published).map(|(check, last)| CheckResults {
             breaker: InstanceBreaker::new(spec, check, last.breaker),
@@ -152,18 +189,25 @@ impl OwnInstance {
             number,
             published: Mutex::new(published.clone()),
             heartbeats: published.iter().map(|_| Signal::default()).collect(),
+            unwritten: Mutex::default(),
+            changes,
             results: Mutex::new(Results { checks: checks.collect(), recovery: Recovery::Off }),
             has_ended: AtomicBool::new(false),
             instance,
         }
     }
 
-    /// The instance with its published status.
+    /// The instance with its latest results, whether or not the node could write them.
     pub fn current(&self) -> Instance {
-        Instance::clone(&self.instance).with_results(locked(&self.published).clone())
+        let mut results = locked(&self.published).clone();
+        for (index, result) in locked(&self.unwritten).iter() {
+            results[*index] = *result;
+        }
+        Instance::clone(&self.instance).with_results(results)
     }
 
-    /// Takes a heartbeat for the check with this index. Writes only if the health changes.
+    /// Takes a heartbeat for the check with this index. Writes only if the health changes. If that write fails, the
+    /// heartbeat still counts at this node.
     pub fn on_heartbeat(
         &self,
         host: &impl Host,
@@ -179,7 +223,6 @@ impl OwnInstance {
         self.on_answer(host, prober, &mut results, index, outcome.into(), was_recovering)
     }
 
-    /// If the write fails, the next result tries it again.
     fn on_answer(
         &self,
         host: &impl Host,
@@ -198,17 +241,43 @@ impl OwnInstance {
         let now_ms = host.now().mono_ms();
         check.failing_since_ms = (status.health == Health::Failing).then(|| check.failing_since_ms.unwrap_or(now_ms));
         let failing_ms = check.failing_since_ms.map(|since_ms| now_ms.saturating_sub(since_ms));
-        if failing_ms.zip(spec.checks[index].remove_after_ms).is_some_and(|(ms, limit_ms)| ms >= limit_ms) {
-            return self.remove(host);
-        }
-        if status == locked(&self.published)[index] {
+        let is_overdue =
+            failing_ms.zip(spec.checks[index].remove_after_ms).is_some_and(|(ms, limit_ms)| ms >= limit_ms);
+        // If the removal fails, the instance must at least count as failing. The next result tries it again.
+        if is_overdue && self.remove(host).is_ok() {
             return Ok(());
         }
-        let breaker = status.breaker.name();
-        tracing::info!(instance = %self.instance, check = index + 1, %answer, breaker, "an instance changed");
-        self.publish(host, Some((index, status)), None)?;
-        locked(&self.published)[index] = status;
-        Ok(())
+        let unwritten = locked(&self.unwritten).get(&index).copied();
+        if status != unwritten.unwrap_or_else(|| locked(&self.published)[index]) {
+            let breaker = status.breaker.name();
+            tracing::info!(instance = %self.instance, check = index + 1, %answer, breaker, "an instance changed");
+        }
+        self.write_result(host, index, status)
+    }
+
+    /// Writes a result unless the document has it, and keeps it if that fails. The caller must have locked `results`.
+    fn write_result(&self, host: &impl Host, index: usize, result: InstanceHealth) -> Result<(), WriteError> {
+        let is_new = result != locked(&self.published)[index];
+        let written = if is_new { self.publish(host, Some((index, result)), None) } else { Ok(()) };
+        if is_new && written.is_ok() {
+            locked(&self.published)[index] = result;
+        }
+        let has_changed = if written.is_ok() {
+            locked(&self.unwritten).remove(&index).is_some()
+        } else {
+            locked(&self.unwritten).insert(index, result) != Some(result)
+        };
+        if has_changed {
+            locked(&self.changes.names).insert(format!("{INSTANCES}/{}", self.instance).into());
+            self.changes.signal.send();
+        }
+        written
+    }
+
+    fn write_again(&self, host: &impl Host) -> Result<(), WriteError> {
+        let _results = locked(&self.results);
+        let unwritten = locked(&self.unwritten).clone();
+        unwritten.into_iter().try_for_each(|(index, result)| self.write_result(host, index, result))
     }
 
     fn on_recovered(&self, host: &impl Host, answer: Answer) -> Result<(), WriteError> {
@@ -245,6 +314,10 @@ impl OwnInstance {
         self.has_ended.load(Ordering::Relaxed)
     }
 
+    fn has_unwritten(&self) -> bool {
+        !locked(&self.unwritten).is_empty()
+    }
+
     fn is_recovering(&self) -> bool {
         locked(&self.results).recovery != Recovery::Off
     }
@@ -256,7 +329,7 @@ impl<H: Host, P: Prober> Checker<H, P> {
             let changed = std::mem::take(&mut *locked(&inbox.changed));
             changed.into_values().for_each(|own| self.follow(own));
             self.start_recoveries();
-            let idle = Duration::from_millis(self.start_checks().min(IDLE_MS_MAX));
+            let idle = Duration::from_millis(self.start_checks().min(self.write_again()).min(IDLE_MS_MAX));
             let change = either(inbox.signal.wait(), self.host.sleep(idle));
             if let Ok((key, done)) = either(self.scheduler.next_done(), change).await {
                 self.finish(key, done);
@@ -302,6 +375,16 @@ impl<H: Host, P: Prober> Checker<H, P> {
         })
     }
 
+    /// Tries to write the results of one instance. Returns the time until the next attempt, in ms.
+    fn write_again(&mut self) -> u64 {
+        let Some(&number) = self.unwritten.first() else { return u64::MAX };
+        if self.instances.get(&number).is_some_and(|own| own.write_again(&self.host).is_err()) {
+            return RETRY_MS;
+        }
+        self.unwritten.remove(&number);
+        1
+    }
+
     fn start_recoveries(&mut self) {
         while let Some(number) = self.recoveries.pop_front_if(|number| self.scheduler.may_recover(&(*number, 0))) {
             let Some(own) = self.instances.get(&number) else { continue };
@@ -331,7 +414,11 @@ impl<H: Host, P: Prober> Checker<H, P> {
         if !matches!(done, Done::Recovered(_)) {
             self.expect_heartbeat(&own, index);
         }
+        // A heartbeat holds this lock until it has tried its write.
         let mut results = locked(&own.results);
+        if own.has_unwritten() {
+            self.unwritten.insert(number);
+        }
         if results.recovery == Recovery::Wanted {
             results.recovery = Recovery::Begun;
             self.recoveries.push_back(number);

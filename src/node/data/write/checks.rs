@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 
 use folkmoot_core::document::collections::{self, Property};
 use folkmoot_core::engine::Replica;
+use folkmoot_fleet::presence::changes_only_presence;
 use folkmoot_fleet::vms::Vms;
 
 use super::apply::Transaction;
@@ -71,9 +72,7 @@ impl DataNode {
     /// A limit must not block its remedy. So deletions and small essential writes may use the reserve of the disk.
     pub(super) fn check_room(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
         let may_use_reserve = |write: &DocumentWrite| {
-            matches!(write.body, WriteBody::Delete)
-                || Property::Essential.holds_for(write.address.collection())
-                    && write.body.bytes() <= ESSENTIAL_BYTES_MAX
+            matches!(write.body, WriteBody::Delete) || is_essential(write) && write.body.bytes() <= ESSENTIAL_BYTES_MAX
         };
         match self.inner.shortage() {
             Some(trouble) if !writes.iter().all(may_use_reserve) => Err(WriteError::Storage(trouble)),
@@ -126,13 +125,23 @@ impl DataNode {
     }
 }
 
+/// A node with a full disk stays at work, so the others trust its last word about its workers and agents. It must
+/// therefore be able to record a silence, also in the collection of the tasks, where the agents are.
+fn is_essential(write: &DocumentWrite) -> bool {
+    Property::Essential.holds_for(write.address.collection())
+        || matches!(&write.body, WriteBody::Edits(edits) if changes_only_presence(write.address.as_str(), edits))
+}
+
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
     use std::pin::pin;
 
     use folkmoot_core::document::{Address, Edit, Write};
+    use folkmoot_core::engine::Now;
     use folkmoot_fleet::Host;
+    use folkmoot_fleet::presence::Presence;
+    use folkmoot_fleet::workers::WorkerSpec;
     use futures::FutureExt;
     use serde_json::{Map, Value as Json};
 
@@ -183,6 +192,25 @@ mod tests {
         assert_full(write("locks/large", Write::Put(fields(ESSENTIAL_BYTES_MAX))));
         assert_eq!(write("locks/small", Write::Put(fields(1))), Ok(()));
         assert_eq!(write("docs/old", Write::Delete), Ok(()));
+    }
+
+    #[tokio::test]
+    async fn a_full_disk_takes_the_silences_of_workers_and_agents() {
+        let node = Node::builder().start().await.unwrap();
+        node.workers().register("w", &WorkerSpec::default()).await.unwrap();
+        node.agents("job").join("a", None).await.unwrap();
+        let data = node.data();
+        let held = || {
+            let both = [(Presence::WORKER, "workers/w"), (Presence::AGENT, "tasks/job/agents/a")];
+            both.map(|(presence, name)| data.look(|replica| presence.is_held(replica, name)))
+        };
+        assert_eq!(held(), [true, true]);
+        data.inner.disk_is_full.store(true, Ordering::Relaxed);
+        let now = data.now();
+        let later = Now { mono_us: now.mono_us + 60_000_000, ..now };
+        assert_eq!(data.write_by(|replica| data.state.contacts.silences(replica, 10, later)), Ok(()));
+        assert_eq!(held(), [false, false]);
+        assert_full(data.write_by(|_| vec![(address("tasks/job/agents/a"), Write::Put(fields(1)))]));
     }
 
     #[tokio::test]

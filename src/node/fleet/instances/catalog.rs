@@ -1,4 +1,5 @@
 //! The instances of all members, parsed and grouped by service. The catalog follows the documents, and stores nothing.
+//! For the instances of this node, it also follows the results that the node could not write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -113,6 +114,7 @@ impl Catalog {
             Some((changed(node, instances, PREFIX)?, changed(node, members, "members/")?))
         });
         let Some((mut instances, members)) = changed else { return self.read_all(node) };
+        instances.append(&mut self.own.take_unwritten_changes());
         if !members.is_empty() {
             self.read_hosts(node);
             instances.append(&mut self.unread);
@@ -162,7 +164,8 @@ impl Catalog {
     }
 
     fn read(&mut self, node: &DataNode, name: Arc<str>) {
-        let (is_visible, new) = node.look(|it| (it.state().is_visible(&name), instance::read(it, &name).map(Arc::new)));
+        let (is_visible, mut new) =
+            node.look(|it| (it.state().is_visible(&name), instance::read(it, &name).map(Arc::new)));
         // The catch-up that has removed this document may have come during this update.
         if new.is_none() && self.register_again(node) {
             return self.read(node, name);
@@ -173,11 +176,12 @@ impl Catalog {
         };
         let service = name.split('/').nth(1).unwrap_or_default().to_ascii_lowercase();
         let old = self.services.get(&service).and_then(|group| group.instances.get(&name));
-        if old == new.as_ref() {
-            return;
-        }
         if old.or(new.as_ref()).is_some_and(|instance| instance.node == node.name()) {
             self.own.replace(old, new.as_ref());
+            new = new.map(|stored| self.own.with_latest_results(stored));
+        }
+        if old == new.as_ref() {
+            return;
         }
         self.index += 1;
         if old.map(|old| &old.spec) != new.as_ref().map(|new| &new.spec) {

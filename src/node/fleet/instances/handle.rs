@@ -86,7 +86,7 @@ impl Instances {
     }
 
     /// Takes the heartbeat of an instance of this node, for the check with this id, or else for all its checks that
-    /// have a TTL. Writes only if the health changes.
+    /// have a TTL. Writes only if the health changes. If that write fails, the heartbeat still counts at this node.
     pub fn heartbeat(&self, id: &str, check_id: Option<&str>, is_healthy: bool) -> Result<Instance, ServiceError> {
         let own = self.catalog().own.with_id(id).ok_or_else(|| ServiceError::NoInstance(shortened(id)))?;
         let checks = own.instance.spec.checks.iter().zip(own.instance.check_ids()).enumerate();
@@ -96,7 +96,12 @@ impl Instances {
             let name = check_id.map_or_else(|| own.instance.to_string(), shortened);
             return Err(ServiceError::Instance(format!("`{name}` takes no heartbeats: register it with a TTL")));
         }
-        indexes.into_iter().try_for_each(|index| own.on_heartbeat(&self.node, &self.prober, index, is_healthy))?;
+        // A failed write must not keep the heartbeat from the other checks.
+        let mut written = Ok(());
+        for index in indexes {
+            written = written.and(own.on_heartbeat(&self.node, &self.prober, index, is_healthy));
+        }
+        written?;
         Ok(own.current())
     }
 
@@ -240,8 +245,9 @@ impl Instances {
 /// Wakes the readers that wait for a change, and checks the instances of this node, until the node stops.
 pub(crate) async fn follow(instances: Instances) {
     let checks = instances.discovery.catalog.lock().own.check(instances.node.clone(), instances.prober.clone());
+    let changes = either(follow_documents(&instances), follow_unwritten(&instances));
     // The workflow yields by itself. With tokio's budget, it would poll thousands of due timers again and again.
-    let _ = either(either(follow_documents(&instances), follow_hosts(&instances)), unconstrained(checks)).await;
+    let _ = either(either(changes, follow_hosts(&instances)), unconstrained(checks)).await;
 }
 
 async fn follow_documents(instances: &Instances) {
@@ -251,6 +257,15 @@ async fn follow_documents(instances: &Instances) {
         let instances = instances.clone();
         // A start or a catch-up can bring thousands of documents.
         run_blocking(move || drop(instances.catalog())).await;
+    }
+}
+
+/// No document changes if this node cannot write a result, but its readers must still wake up.
+async fn follow_unwritten(instances: &Instances) {
+    loop {
+        let instances = instances.clone();
+        let change = run_blocking(move || instances.catalog().own.until_unwritten_change()).await;
+        change.await;
     }
 }
 
@@ -272,5 +287,70 @@ async fn follow_hosts(instances: &Instances) {
             // The tick after this one can come early, and a host must not count as lost too soon.
             due.reset_after(LOOK / 2);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use folkmoot_fleet::services::InstanceCheck;
+    use futures::FutureExt;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::{Node, StorageTrouble};
+
+    const WAIT: Duration = Duration::from_secs(20);
+    const WEB: CatalogPart<'static> = CatalogPart::Service("web");
+
+    /// Starts a node with a passing instance that has two checks. Then its disk fails.
+    async fn with_failed_disk() -> Node {
+        let node = Node::builder().start().await.unwrap();
+        let spec = InstanceSpec { checks: vec![InstanceCheck::with_ttl(3_600_000); 2], ..InstanceSpec::new(80) };
+        node.instances().register("web", "a", spec).await.unwrap();
+        node.instances().heartbeat("a", None, true).unwrap();
+        assert!(is_offered(&node) && is_stored_as_passing(&node));
+        *node.data().inner.trouble.lock() = Some(StorageTrouble { is_full: false, cause: "it has failed".into() });
+        node
+    }
+
+    fn is_offered(node: &Node) -> bool {
+        node.instances().list(Some("web"), &[]).unwrap()[0].available
+    }
+
+    fn is_stored_as_passing(node: &Node) -> bool {
+        node.instances().read("web", node.name(), "a").unwrap().1.status.is_passing()
+    }
+
+    #[tokio::test]
+    async fn a_node_that_cannot_write_follows_its_checks_and_wakes_its_readers() {
+        let node = with_failed_disk().await;
+        let instances = node.instances();
+        let mut changed = pin!(instances.changed(WEB, instances.index(WEB)));
+        assert!(changed.as_mut().now_or_never().is_none());
+        assert!(instances.heartbeat("a", None, false).is_err());
+        timeout(WAIT, changed).await.unwrap();
+        assert!(!is_offered(&node) && is_stored_as_passing(&node));
+        assert!(instances.own("a").unwrap().checks.iter().all(|check| !check.is_passing()));
+
+        // The document has this result already.
+        instances.heartbeat("a", None, true).unwrap();
+        assert!(is_offered(&node));
+    }
+
+    #[tokio::test]
+    async fn a_result_is_written_when_the_disk_works_again_without_a_further_check() {
+        let node = with_failed_disk().await;
+        assert!(node.instances().heartbeat("a", None, false).is_err());
+        *node.data().inner.trouble.lock() = None;
+        let written = async {
+            while is_stored_as_passing(&node) {
+                assert!(!is_offered(&node));
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(WAIT, written).await.unwrap();
+        assert!(!is_offered(&node));
     }
 }

@@ -133,3 +133,38 @@ impl Services {
         metrics
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use folkmoot_fleet::services::Check;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::{Node, StorageTrouble};
+
+    const WAIT: Duration = Duration::from_secs(20);
+
+    #[tokio::test]
+    async fn a_node_that_can_write_again_repeats_its_checks_at_once() {
+        let (node, service) = (Node::builder().start().await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let check = Check::Http(format!("http://{}/", service.local_addr().unwrap()));
+        let spec = ServiceSpec { interval_ms: 3_600_000, timeout_ms: Some(60_000), ..ServiceSpec::new(check) };
+        node.services().add("db", &spec).await.unwrap();
+        let (mut first, _) = timeout(WAIT, service.accept()).await.unwrap().unwrap();
+
+        *node.data().inner.trouble.lock() = Some(StorageTrouble { is_full: false, cause: "it has failed".into() });
+        let cannot_write = || node.data().look(|replica| replica.membership().cannot_write(&node.id()));
+        assert!(node.data().inner.wait_until(WAIT, cannot_write).await);
+        // The check fails, and the node closes the connection.
+        first.shutdown().await.unwrap();
+        let _ = timeout(WAIT, first.read_to_end(&mut Vec::new())).await.unwrap();
+        assert!(!node.services().get("db").unwrap().is_available());
+
+        *node.data().inner.trouble.lock() = None;
+        timeout(WAIT, service.accept()).await.unwrap().unwrap();
+    }
+}

@@ -1,5 +1,6 @@
 //! Join strings, and the rotation of the cluster key.
 
+mod discovery;
 mod hosts;
 mod joining;
 mod restoring;
