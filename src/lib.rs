@@ -466,6 +466,8 @@ pub mod tasks {
 pub mod vms {
     pub use folkmoot_base::vms::{FailoverMode, Migration, Size, VmSpec};
     #[cfg(feature = "node")]
+    pub use folkmoot_fleet::leases::LeaseEnd;
+    #[cfg(feature = "node")]
     pub use folkmoot_fleet::vms::{Power, Vm, VmCaller, VmError, VmStop};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{VmRun, Vms};

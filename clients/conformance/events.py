@@ -120,6 +120,15 @@ async def workers_and_vms(cluster: Cluster, client: Driver) -> None:
         expect((await client.result(running)).get("error"), "lock-lost", f"{client.name}: the end after {order}")
         await reaches(node, f"/v1/vms/{name}", running_on=[], disks={"root": 8})
         await client.call("vms.start", name)
+
+    # The end of a program is no order to move a VM with manual failover.
+    name, tokens = f"{name}-manual", list[Any]()
+    await client.call("vms.create", name, cpus=1, memory_mb=64, failover="manual")
+    running = client.send("run_vm", tokens.append, name=name, lease_ms=6_000)
+    await until(f"{client.name}: the VM starts", lambda: len(tokens), 1)
+    worker = (await client.call("vms.stop", name))["host"]
+    await client.result(running)
+    await reaches(node, f"/v1/vms/{name}", host=None, pinned_to=worker)
     await client.ok("close")
 
 

@@ -187,14 +187,22 @@ impl Vms {
     fn confirm_end(world: &mut World, (home, vm): Place, lost: usize) {
         world.begin_flow(home, None, vec![name(vm), room_of(lost)], move |sim_host| async move {
             if let Ok(lock) = read_lock(&sim_host, &name(vm)).await {
-                let _ = Workflows::on(sim_host).stop_as(VmCaller::Supervisor, &id(vm), &worker(lost), lock.token).await;
+                let vms = Workflows::on(sim_host);
+                let _ = vms.report_stop(VmCaller::Other, &id(vm), &worker(lost), lock.token, true).await;
             }
         });
     }
 
-    /// Runs a VM at `home`. With manual failover, its last host must run it, or be reported as off.
+    /// Runs a VM at `home`. With manual failover, its last host must run it, or be reported as off. If it is
+    /// pinned to another host, an operator moves it first.
     fn run_last(&mut self, world: &mut World, (home, vm): Place) {
-        let host = vm_at(world, (home, vm)).filter(|vm| !vm.failover.is_auto()).and_then(|vm| vm.host);
+        let manual = vm_at(world, (home, vm)).filter(|vm| !vm.failover.is_auto());
+        if manual.as_ref().and_then(|vm| vm.pinned_to.as_ref()).is_some_and(|pinned_to| *pinned_to != worker(home)) {
+            return world.begin_flow(home, None, vec![name(vm)], move |sim_host| async move {
+                let _ = Workflows::on(sim_host).migrate(&id(vm), 0, &worker(home)).await;
+            });
+        }
+        let host = manual.and_then(|vm| vm.host);
         match (0..world.hosts.len()).find(|index| Some(worker(*index)) == host) {
             Some(lost) if world.hosts[lost].process.is_none() => Self::confirm_end(world, (home, vm), lost),
             last => self.run_vm(world, (last.unwrap_or(home), vm), false),
@@ -303,10 +311,10 @@ async fn serve(host: SimHost, caller: VmCaller, vm: usize, lease: Duration, is_a
     let (vms, worker, place) = (Workflows::on(host.clone()), worker(host.index()), (host.index(), vm));
     if let Ok(run) = vms.run_as(caller, &id(vm), &worker, lease, Duration::ZERO).await {
         let token = run.grant.token;
-        let mut keeper = LeaseKeeper::of(VmRenewer::new(vms.clone()), &run.grant, lease);
+        let mut keeper = LeaseKeeper::of(VmRenewer::new(vms.clone(), run.failover), &run.grant, lease);
         // The answer can arrive so late that the lease is about to end. Then the host does not start the VM.
         if keeper.check().is_ok() {
-            let owner = Owner { token, ends: keeper.ends_at(), is_lasting: false };
+            let owner = Owner { token, ends: keeper.ends_at(), is_lasting: keeper.is_lasting() };
             host.report(move |programs, world| programs.vms.vm_runs(world, place, owner, is_awaited));
             while let Ok(Ok(())) = either(keeper.renewed(), host.stop_ordered(vm)).await {
                 let (ends, is_lasting) = (keeper.ends_at(), keeper.is_lasting());

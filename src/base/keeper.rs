@@ -29,7 +29,7 @@ pub trait Renewer {
     /// Asks once for a renewal. Returns the new end of the lease.
     fn renew(&self, name: &str, token: u64) -> impl Future<Output = Result<Self::Time, NotRenewed>> + Send;
 
-    /// True if the last renewal has said that nobody takes the lock when its lease ends.
+    /// True if the grant or the last renewal has said that nobody takes the lock when its lease ends.
     fn is_lasting(&self) -> bool {
         false
     }

@@ -81,7 +81,7 @@ impl<T: Copy + Ord + Add<Duration, Output = T>> Lease<T> {
     }
 }
 
-/// The state of a lease by this node's own clock, without asking the voters.
+/// The state of a lease as this node knows it, without asking the voters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum LeaseState {
@@ -89,7 +89,7 @@ pub enum LeaseState {
     Held,
     /// The lease ran out. Somebody else may take the lock.
     Expired,
-    /// This node cannot know: it restarted, is not a voter, or reaches no quorum.
+    /// This node cannot know: it restarted, is behind, or reaches no quorum. Only voters know the leases of locks.
     Unknown,
 }
 

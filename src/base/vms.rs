@@ -43,7 +43,7 @@ pub enum FailoverMode {
     /// The supervisor stops the VM, and a standby takes it over.
     #[default]
     Auto,
-    /// The VM keeps running. No other worker gets it until somebody reports that it has ended.
+    /// The VM keeps running. No other worker gets it until a person migrates it, or reports that it has ended.
     Manual,
     /// Like `manual`, until the supervisor has confirmed the change to `auto` that has this number.
     BecomingAuto(u32),

@@ -77,6 +77,8 @@ pub enum VmCommand {
     /// Let a standby start the VM again, after `vm stop`
     Start(Id),
     /// Move a VM: its supervisor stops it, and a standby on the next worker starts it
+    ///
+    /// With manual failover, this also moves a VM that is down.
     Migrate {
         /// The VM's id
         id: String,
@@ -185,15 +187,20 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
         }
         VmCommand::Start(Id { id }) => output.answer(vms.start(&id).await?, |vm| match &vm.host {
             Some(host) => format!("{host} has VM {id}"),
-            None => format!("a standby can now start VM {id}"),
+            None => match &vm.pinned_to {
+                Some(worker) => format!("a standby on {worker} can now start VM {id}"),
+                None => format!("a standby can now start VM {id}"),
+            },
         }),
         VmCommand::Migrate { id, token, to } => {
             let vm = vms.get(&id).await?;
             let token = token.or_else(|| vm.running_under.get(vm.host.as_ref()?).copied());
+            let token = token.or(vm.pinned_to.is_some().then_some(0));
             let token = token.ok_or_else(|| Error::Usage(VmError::NotRunning.to_string()))?;
             output.answer(vms.migrate(&id, &VmMigration { token, to }).await?, |Migration { from, to }| {
                 match supervised_token(&vm) {
                     Some(_) => format!("{from} stops VM {id}, and then a standby on {to} can start it"),
+                    None if vm.pinned_to.is_some() => format!("only {to} can now start VM {id}"),
                     None => format!("{to} can run VM {id} after you stop it here"),
                 }
             })
@@ -301,7 +308,9 @@ fn cells(vm: &Vm) -> [String; 4] {
     let kept = vm.keep_stopped.then_some(if vm.host.is_some() { "stopping" } else { "kept stopped" });
     let manual = if vm.unreachable_hosts.is_empty() { "manual failover" } else { "manual failover, host UNREACHABLE" };
     let manual = Some(manual).filter(|_| !vm.failover.is_auto());
-    let notes: Vec<&str> = vm.split.then_some("SPLIT").into_iter().chain(kept).chain(manual).chain(lease).collect();
+    let pin = vm.pinned_to.as_ref().map(|worker| format!("pinned to {worker}"));
+    let notes: Vec<&str> =
+        [vm.split.then_some("SPLIT"), kept, manual, pin.as_deref(), lease].into_iter().flatten().collect();
     [vm.id.clone(), word_of(&json!(vm.power)), vm.host.clone().unwrap_or_default(), notes.join(", ")]
 }
 

@@ -35,7 +35,7 @@ pub struct Holding<'n> {
     grant: Grant<Duration>,
     lease: Duration,
     is_cancelled: watch::Sender<bool>,
-    /// The mode of a supervised VM at the last renewal.
+    /// The mode of a supervised VM in the last answer.
     failover: watch::Sender<FailoverMode>,
 }
 
@@ -44,6 +44,12 @@ impl<'n> Holding<'n> {
     pub fn new(nodes: &'n Failover, kind: Leased, name: &str, token: u64, asked: Duration, lease: Duration) -> Self {
         let grant = Grant { name: name.to_owned(), holder: String::new(), token, expires: asked + lease };
         Self { nodes, kind, grant, lease, is_cancelled: watch::Sender::new(false), failover: watch::Sender::default() }
+    }
+
+    /// Follows the `failover` in the grant of a VM from the start, instead of from the first renewal.
+    #[must_use]
+    pub fn following(self, failover: FailoverMode) -> Self {
+        Self { failover: watch::Sender::new(failover), ..self }
     }
 
     /// The fencing token of the grant.

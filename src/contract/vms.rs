@@ -70,7 +70,8 @@ pub struct VmStopRequest {
     pub worker: String,
     /// The fencing token that the holder got with its lease.
     pub token: u64,
-    /// True if the supervisor of the VM sends this report.
+    /// True if the program that ran the VM sends this report. With manual failover, the VM then stays pinned to the
+    /// worker.
     #[serde(default)]
     pub supervisor: bool,
 }
@@ -89,7 +90,7 @@ pub struct VmStopped {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmMigration {
-    /// The fencing token that the holder got with its lease.
+    /// The fencing token that the holder got with its lease, or 0 for a VM that has `pinned_to`.
     pub token: u64,
     /// The worker to which the VM moves.
     pub to: String,
@@ -126,7 +127,8 @@ pub enum VmState {
     Paused,
     /// The VM is off.
     Stopped,
-    /// The host's lease ran out before the host reported a stop. Another worker can run the VM.
+    /// The host's lease ran out before the host reported a stop. With automatic failover, another worker can run
+    /// the VM.
     Expired,
 }
 
@@ -146,6 +148,9 @@ pub struct Vm {
     /// The reaction to a host that cannot renew the lease.
     #[serde(default)]
     pub failover: FailoverMode,
+    /// The only worker that may start the VM. It is set only with manual failover, while the VM has no host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned_to: Option<String>,
     /// The cores and the memory, if they are known.
     pub size: Option<Size>,
     /// The size of each disk in MiB, by the disk's id.

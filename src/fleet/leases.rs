@@ -5,12 +5,26 @@ use std::time::Duration;
 
 pub use folkmoot_base::keeper::{LeaseKeeper, Lost, NotRenewed, Renewer};
 pub use folkmoot_base::lock::{Grant, LockError, not_held};
+use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::decision::check_lock;
-use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict};
+use folkmoot_core::engine::paxos::lock::{Expired, LockChange, LockVerdict};
 use folkmoot_core::engine::paxos::{LeaseState, Lock, QuorumError, QuorumReply, QuorumRequest};
+use serde::{Deserialize, Serialize};
 
 use super::host::Host;
+
+/// The first voter acts on an expired lease at once. Each further voter waits this much longer than the one before.
+const APART_US: u64 = 1_000_000;
+
+/// Names a lease that has run out. After a further renewal, the name no longer applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseEnd {
+    /// The fencing token of the holder.
+    pub token: u64,
+    /// The number of renewals that the lease had.
+    pub renewal: u64,
+}
 
 /// The error that names the current holder of a lock.
 pub fn held(lock: &Lock) -> LockError {
@@ -32,13 +46,47 @@ pub async fn read_lock<H: Host>(host: &H, name: &str) -> Result<Lock, LockError>
     Ok(ask_lock(host, name, LockChange::Read).await?.lock().clone())
 }
 
-/// Returns the state of a worker's lease, as far as this node knows. `name` is the document name of the task or VM.
-pub fn lease_of<H: Host>(host: &H, name: &str) -> LeaseState {
-    let now = host.now();
-    host.look(|replica| match replica.membership().has_quorum() && !replica.ballots().is_voter(&replica.id().node) {
-        // If the lease had ended, the voters would have taken the task or VM back.
-        true => LeaseState::Held,
-        false => replica.membership().lease(name, now),
+/// Returns the state of a worker's lease, as far as this node knows. `name` is the document name of the task or VM, and
+/// `recorded` is the end that a voter has written into that document.
+///
+/// Only voters see renewals. So when a lease ends, they change the document: they take the task or VM back, or else
+/// they record the end. Any other member can rely on the document, but only while it has the latest writes.
+pub fn lease_of<H: Host>(host: &H, name: &str, recorded: Option<LeaseEnd>) -> LeaseState {
+    let (now, guesses) = (host.now(), host.planted(Mutant::LeaseGuessed));
+    host.look(|replica| match (replica.ballots().is_voter(&replica.id().node), replica.membership()) {
+        (_, membership) if !membership.has_quorum() => LeaseState::Unknown,
+        (true, _) if lease_end(replica, name, recorded, now.mono_us).is_some() => LeaseState::Expired,
+        (true, membership) => membership.lease(name, now),
+        _ if guesses => LeaseState::Held,
+        (false, membership) if !membership.is_up_to_date(now) => LeaseState::Unknown,
+        _ if recorded.is_some() => LeaseState::Expired,
+        _ => LeaseState::Held,
+    })
+}
+
+/// The end of the last lease that this node has seen on the lock, if this node has timed that end or a voter has
+/// `recorded` it. Right after [`read_lock`], this is the answer of the voters, also at a member that does not vote.
+pub fn lease_end(replica: &Replica, name: &str, recorded: Option<LeaseEnd>, now_us: u64) -> Option<LeaseEnd> {
+    let ended_by = |at_us: u64| {
+        let Expired { token, renewal, .. } = replica.ballots().watch().expired(name, at_us)?;
+        Some(LeaseEnd { token, renewal })
+    };
+    ended_by(now_us).or_else(|| recorded.filter(|recorded| ended_by(u64::MAX) == Some(*recorded)))
+}
+
+/// The expired locks in `collection` on which this voter should act now: the id of each document, and the length of its
+/// lease. Other members get an empty list.
+pub fn lapsed<H: Host>(host: &H, collection: &str) -> Vec<(String, Duration)> {
+    let (prefix, now_us) = (format!("{collection}/"), host.now().mono_us);
+    host.look(|replica| {
+        let ballots = replica.ballots();
+        let Some(place) = ballots.place(&replica.id().node) else { return Vec::new() };
+        let lapsed = |name: &str| {
+            let held = ballots.acceptor().guard(name)?.lock.held?;
+            Some((name.strip_prefix(&prefix)?.to_owned(), Duration::from_millis(held.lease_ms)))
+        };
+        let until_us = now_us.saturating_sub(APART_US * place as u64);
+        ballots.watch().all_expired(&prefix, until_us).filter_map(lapsed).collect()
     })
 }
 

@@ -177,7 +177,8 @@ class _VmLock(AsyncLock):
     def _lease(self, body: Object, token: int, asked: float = 0) -> Lease:
         # A VM always starts with a renewal, which also tells whether it must stay stopped.
         lease = _VmLease(self._nodes, self._path, token, body["lease_ms"] / 1000, self._lost)
-        lease.members = {"worker": body["worker"]}
+        # Without `supervisor`, the release would count as the word of a person, and free a VM with manual failover.
+        lease.members = {"worker": body["worker"], "supervisor": True}
         return lease
 
     async def _fetch_grant(self, body: Object) -> Any:
@@ -187,7 +188,8 @@ class _VmLock(AsyncLock):
 class _VmLease(Lease):
     async def renew(self) -> bool:
         await super().renew()
-        beat = Request.of("POST", f"{self._path[:-4]}/heartbeat", {**self.members, "host": socket.gethostname()})
+        body = {"worker": self.members["worker"], "host": socket.gethostname()}
+        beat = Request.of("POST", f"{self._path[:-4]}/heartbeat", body)
         with suppress(FolkmootError):
             vm = await self._nodes.insist(beat, self.length / 10, self.length / 10)
             return bool(vm["keep_stopped"] or vm["migration"])

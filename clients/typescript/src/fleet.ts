@@ -195,7 +195,7 @@ export class Vms extends Resource {
 class VmLease extends Lease {
   override async renew(signal?: AbortSignal): Promise<boolean> {
     await super.renew(signal);
-    const body = { ...this.members, host: HOST ?? WORKER_DEFAULT };
+    const body = { worker: this.members.worker, host: HOST ?? WORKER_DEFAULT };
     const [beat, limitMs] = [request("POST", this.path.replace(/run$/, "heartbeat"), { body }), this.lengthMs / 10];
     const vm = await this.nodes.insist(beat, limitMs, signal, limitMs).catch((error) => {
       if (!(error instanceof FolkmootError)) throw error;

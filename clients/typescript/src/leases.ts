@@ -19,7 +19,7 @@ export const DECISION_MS = 6_000;
  */
 export class Lease {
   /** The further members of a release. */
-  members: object = {};
+  members: Record<string, unknown> = {};
   /** The outcome of the handler, once it has ended, and whether its signal had aborted by then. */
   outcome?: PromiseSettledResult<any>;
   hasInterrupted = false;

@@ -147,7 +147,9 @@ export class Lock {
 
   #lease({ lease_ms, worker }: Body, token: number, asked?: number): Lease {
     const lease = new this.#kind.Lease(this.#nodes, this.#path, token, lease_ms, (why) => this.#lost(why), asked);
-    return Object.assign(lease, { members: { worker } });
+    // Without `supervisor`, the release would count as the word of a person, and free a VM with manual failover.
+    if (worker !== undefined) lease.members = { worker, supervisor: true };
+    return lease;
   }
 
   async #release(lease: Lease): Promise<void> {

@@ -179,6 +179,9 @@ pub async fn list_runs(lock: &str, client: &Client, output: Output) -> Result<()
     if let Some(running) = runs.items.iter().filter(|run| run.state == RunState::Running).map(|run| run.token).max() {
         let held = client.locks().get(lock).await?;
         let is_alive = held.token == running && held.lease.is_some_and(|lease| lease != LeaseState::Expired);
+        if is_alive && held.lease == Some(LeaseState::Unknown) {
+            output.say("this node cannot tell whether the holder is alive: ask a node that `folkmoot voters` lists");
+        }
         if !is_alive {
             // The run may have ended between the two requests.
             runs = read(client, &address).await?.0;

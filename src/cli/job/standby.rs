@@ -99,8 +99,8 @@ impl<'a> Standby<'a> {
         let request = &VmRunRequest { worker, lease_ms, wait_ms: 0, supervisor: true };
         let run = |client: Client| async move {
             let asked = boot_time();
-            let token = client.vms().run(id, request).await?.token;
-            Ok(Holding::new(nodes, Leased::Vm, id, token, asked, lease))
+            let run = client.vms().run(id, request).await?;
+            Ok(Holding::new(nodes, Leased::Vm, id, run.token, asked, lease).following(run.failover))
         };
         Ok(nodes.each(DECISION_TIME, run).await?)
     }
@@ -112,6 +112,10 @@ impl<'a> Standby<'a> {
             _ if vm.keep_stopped => Some(VmError::KeptStopped(id.to_owned()).to_string()),
             (Some(host), _) if !vm.failover.is_auto() => {
                 (host != self.worker).then(|| format!("{host} has VM {id}, and its failover is manual"))
+            }
+            (None, _) if vm.pinned_to.is_some() => {
+                let other = vm.pinned_to.clone().filter(|pinned_to| pinned_to != self.worker);
+                other.map(|worker| VmError::Pinned { id: id.to_owned(), worker }.to_string())
             }
             (Some(host), None) if vm.lease != Some(LeaseState::Expired) => Some(format!("{host} has VM {id}")),
             (Some(host), Some(_)) if vm.lease == Some(LeaseState::Held) => Some(format!("{host} has VM {id}")),

@@ -33,8 +33,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 ///
 /// Gets the lease of the VM, runs the command, and renews the lease. Follows `vm stop` and `vm migrate`. If the lease
 /// cannot be renewed, the command is stopped before another worker can get the VM, even if `folkmoot` itself is killed
-/// or paused. With manual failover, it keeps running instead: see `vm failover`. The command gets $FOLKMOOT_VM,
-/// $FOLKMOOT_WORKER and $FOLKMOOT_FENCING_TOKEN.
+/// or paused. With manual failover, it keeps running instead, and starts again only on the same worker: see
+/// `vm failover`. The command gets $FOLKMOOT_VM, $FOLKMOOT_WORKER and $FOLKMOOT_FENCING_TOKEN.
 ///
 /// Without a command, only gets the lease and prints its token. Your own program must then renew it.
 #[derive(Debug, Args)]
@@ -45,7 +45,7 @@ Examples:
 
 Exit codes with a command:
   0 after `vm stop`, `vm migrate`, SIGTERM or Ctrl-C. Otherwise the code of the command, or:
-  121 another worker runs the VM            125 not started, for example without a quorum
+  121 another worker has the VM             125 not started, for example without a quorum
   122 the guard died; VM killed             126 the program cannot be executed
   124 the lease was lost; VM stopped        127 the program does not exist")]
 pub struct VmRunArgs {
@@ -226,7 +226,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Reports the stop, which frees the VM. After a signal, it tries each node only once more.
+    /// Reports the stop, which ends the lease. After a signal, it tries each node only once more.
     async fn report(&self, token: u64, signals: &mut Relay) {
         let (id, worker) = (self.args.id.as_str(), &self.worker);
         let request = &VmStopRequest { worker: worker.clone(), token, supervisor: true };

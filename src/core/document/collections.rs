@@ -110,8 +110,12 @@ pub static ALL: [BuiltinCollection; 25] = [
     row("workers", Any, "`folkmoot worker …`", &[OwnFields, Bulk, Essential]),
 ];
 
-/// The fields of a VM that say whether and where it runs. Its hosts write them.
-pub const VM_FIELDS_OF_HOST: [&str; 4] = ["power_state", "running_on", "running_under", "supervised_under"];
+/// The fields of a VM that say whether and where it runs. Its hosts write them, except for the last one.
+pub const VM_FIELDS_OF_HOST: [&str; 5] =
+    ["power_state", "running_on", "running_under", "supervised_under", VM_LEASE_ENDED];
+
+/// The field in which a voter records that the lease of a VM has ended.
+pub const VM_LEASE_ENDED: &str = "lease_ended";
 
 /// The decided field of a VM that has a value unless its failover is automatic.
 pub const VM_FAILOVER: &str = "failover";

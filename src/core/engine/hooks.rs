@@ -229,4 +229,6 @@ mutants! {
     ManualTakenOver, "manual-taken-over", "a standby takes a VM with manual failover from its host";
     AutoAtOnce, "auto-at-once", "a VM gets automatic failover before its supervisor knows of it";
     DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";
+    LeaseGuessed, "lease-guessed", "a member that does not vote says that every lease is held";
+    ManualMovesAfterCrash, "manual-moves-after-crash", "any standby gets a VM with manual failover after a crash";
 }

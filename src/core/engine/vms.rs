@@ -8,21 +8,28 @@ use serde_json::Value as Json;
 use super::schemas::Schemas;
 use super::state::State;
 use crate::document::DocumentView;
+use crate::document::collections::VM_LEASE_ENDED;
 
 pub(super) const COLLECTION: &str = "vms";
-const FIELDS: [&str; 2] = ["host", "running_on"];
+const FIELDS: [&str; 3] = ["host", "running_on", VM_LEASE_ENDED];
 
 /// The workers on which each VM may run: its host, and all that have not reported its stop.
 #[derive(Debug, Default)]
 pub struct VmIndex {
     by_worker: BTreeMap<Arc<str>, BTreeSet<Arc<str>>>,
     by_vm: BTreeMap<Arc<str>, Box<[Arc<str>]>>,
+    with_ended_lease: BTreeSet<Arc<str>>,
 }
 
 impl VmIndex {
     /// The names of the documents of the VMs that may run on this worker.
     pub fn on(&self, worker: &str) -> impl Iterator<Item = &Arc<str>> {
         self.by_worker.get(worker).into_iter().flatten()
+    }
+
+    /// The names of the documents that record the end of a lease.
+    pub fn with_ended_lease(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.with_ended_lease.iter()
     }
 
     /// The names of the workers and the hosts on which a VM may run.
@@ -39,8 +46,13 @@ impl VmIndex {
     /// Call this after the document of a VM has changed.
     pub(super) fn reread(&mut self, vm: &Arc<str>, state: &State, schemas: &Schemas) {
         let (schema, is_wanted) = (schemas.of(COLLECTION).0, |field: &str| FIELDS.contains(&field));
-        let view =
+        let mut view =
             state.document(vm).and_then(|it| DocumentView::of_fields(it, schema, state.replica_table(), &is_wanted));
+        if view.as_mut().and_then(|view| view.fields.remove(VM_LEASE_ENDED)).is_some() {
+            self.with_ended_lease.insert(vm.clone());
+        } else {
+            self.with_ended_lease.remove(vm);
+        }
         let values = view.iter().flat_map(|view| view.fields.values());
         let values = values.flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
         let workers: BTreeSet<&str> = values.filter_map(Json::as_str).collect();
@@ -78,8 +90,9 @@ mod tests {
         };
         world.partition(&[0], &[1]);
         for (vm, workers) in [("a", json!(["ash"])), ("b", json!(["ash", "oak"])), ("c", json!(["elm"]))] {
-            world.put(0, &format!("vms/{vm}"), json!({ "running_on": workers, "note": "fir" }));
+            world.put(0, &format!("vms/{vm}"), json!({ "running_on": workers, "note": "fir", "lease_ended": "yew" }));
         }
+        world.edit(0, "vms/a", Edit::Unset { field: "lease_ended".into() });
         world.edit(0, "vms/b", Edit::Remove { field: "running_on".into(), value: json!("ash") });
         world.write(0, "vms/c", Write::Delete);
         world.heal();
@@ -88,6 +101,7 @@ mod tests {
             for node in 0..2 {
                 assert_eq!(["ash", "oak"].map(|worker| on(&world, node, worker)), ["vms/a", "vms/b"], "{round}");
                 assert_eq!(Vec::from_iter(world.replica(node).vms().by_worker.keys().map(|it| &**it)), ["ash", "oak"]);
+                assert_eq!(Vec::from_iter(world.replica(node).vms().with_ended_lease().map(|it| &**it)), ["vms/b"]);
                 world.restart(node, None);
             }
         }

@@ -61,7 +61,7 @@ impl<H: Host> Tasks<H> {
     /// Reads a task from the fields of its document.
     pub fn task(&self, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Task {
         let mut task = read(&self.host, id, fields, stale);
-        task.lease = task.state.is_held().then(|| lease_of(&self.host, &format!("{COLLECTION}/{id}")));
+        task.lease = task.state.is_held().then(|| lease_of(&self.host, &format!("{COLLECTION}/{id}"), None));
         task
     }
 

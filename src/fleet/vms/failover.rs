@@ -1,12 +1,16 @@
-//! Lets a VM outlive the quorum.
+//! Lets a VM outlive the quorum, and keeps it on its host.
 //!
 //! With manual failover, nobody takes the VM from its host. So the supervisor needs no lease, and keeps the VM running
 //! while it cannot renew. Each change of the mode happens in the order that is safe:
 //!
-//! - **To manual.** The voters decide first. The supervisor learns it from a renewal, and only then ignores its lease.
+//! - **To manual.** The voters decide first. The supervisor learns it from its grant or from a renewal, and only then
+//!   ignores its lease.
 //! - **To auto.** The voters decide [`FailoverMode::BecomingAuto`], under which nobody takes the VM either. The
 //!   supervisor learns it from a renewal, heeds its lease again, and confirms that with its next renewal. It names the
 //!   change that it confirms, so a delayed renewal cannot confirm a later one.
+//!
+//! Only a person moves such a VM. So when its supervisor reports a stop, the decision that releases the VM also *pins*
+//! it: to the target of a migration if there is one, and otherwise to the same worker. No other worker can start it.
 
 use std::sync::Mutex;
 
@@ -17,10 +21,13 @@ use serde::Deserialize;
 use serde_json::{Map, Value as Json, json};
 
 use super::running::{ORDER_ATTEMPTS_MAX, address};
-use super::{FailoverMode, VmError, Vms};
+use super::{FailoverMode, Vm, VmCaller, VmError, Vms};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::host::{Host, locked};
 use crate::leases::{Grant, LockError, NotRenewed, Renewer, read_lock};
+
+/// The decided field with the only worker that may start the VM.
+pub(super) const PINNED_TO: &str = "pinned_to";
 
 /// The mode in the fields of a VM. A value of a later version counts as manual, because that is safe.
 pub(super) fn mode_in(fields: &Map<String, Json>) -> FailoverMode {
@@ -31,6 +38,24 @@ pub(super) fn mode_in(fields: &Map<String, Json>) -> FailoverMode {
 /// The decided field with this mode.
 pub(super) fn field(mode: FailoverMode) -> (String, Option<Json>) {
     (VM_FAILOVER.to_owned(), (mode != FailoverMode::Auto).then(|| json!(mode)))
+}
+
+/// The decided field that pins the VM to this worker, or to none.
+pub(super) fn pin(worker: Option<&str>) -> (String, Option<Json>) {
+    (PINNED_TO.to_owned(), worker.map(Json::from))
+}
+
+/// Like [`Vm::free`], and pins a VM with manual failover. The decision tests the `fields` from which the pin follows.
+pub(super) fn free_and_pin(fields: &Map<String, Json>, caller: VmCaller, worker: &str, token: u64) -> Decision {
+    let unchanged = |field: &str| (field.to_owned(), fields.get(field).filter(|value| !value.is_null()).cloned());
+    let mut decision = Vm::free(worker, token);
+    decision.tests.push(unchanged(VM_FAILOVER));
+    if mode_in(fields) == FailoverMode::Manual {
+        let target = fields.get("migration").and_then(|migration| migration["to"].as_str());
+        decision.tests.push(unchanged("migration"));
+        decision.set.push(pin(target.or((caller == VmCaller::Supervisor).then_some(worker))));
+    }
+    decision
 }
 
 impl<H: Host> Vms<H> {
@@ -58,7 +83,8 @@ impl<H: Host> Vms<H> {
                 _ => now,
             };
             let token = lock.held.is_some().then_some(lock.token);
-            let change = Decision { token, tests: vec![field(now)], set: vec![field(next)], ..Decision::default() };
+            let set = [field(next)].into_iter().chain((next != now).then(|| pin(None))).collect();
+            let change = Decision { token, tests: vec![field(now)], set, ..Decision::default() };
             match decide(&self.host, self.host.draw(), &address, &change).await {
                 Ok(_) => return Ok(next),
                 Err(DecideError::Held { .. } | DecideError::NotHolder { .. } | DecideError::Differs { .. }) => {}
@@ -68,8 +94,8 @@ impl<H: Host> Vms<H> {
         Err(DecideError::Quorum(QuorumError::Unknown).into())
     }
 
-    /// Like [`Vms::renew`], for a supervisor. `followed` is the mode that the previous call has returned, or `Auto` at
-    /// first. Only while that is `Manual` may the VM run beyond its lease. Make one call at a time.
+    /// Like [`Vms::renew`], for a supervisor. `followed` is the mode that the previous call has returned, or at first
+    /// the mode of the run. Only while that is `Manual` may the VM run beyond its lease. Make one call at a time.
     pub async fn renew_following(
         &self,
         id: &str,
@@ -78,7 +104,7 @@ impl<H: Host> Vms<H> {
     ) -> Result<(Grant<H::Time>, FailoverMode), VmError> {
         let grant = self.renew(id, token).await?;
         // This node may be behind. That is harmless here, because the supervisor goes on heeding its lease.
-        let is_wanted = |vm: super::Vm| vm.failover != FailoverMode::Auto && vm.supervised_on.contains(&grant.holder);
+        let is_wanted = |vm: Vm| vm.failover != FailoverMode::Auto && vm.supervised_on.contains(&grant.holder);
         if followed == FailoverMode::Auto && !self.get(id).is_ok_and(is_wanted) {
             return Ok((grant, followed));
         }
@@ -101,9 +127,9 @@ pub struct VmRenewer<H> {
 }
 
 impl<H> VmRenewer<H> {
-    /// Use it for one run of one VM.
-    pub fn new(vms: Vms<H>) -> Self {
-        Self { vms, followed: Mutex::default() }
+    /// Use it for one run of one VM. `failover` is the [mode of that run](super::VmRun::failover).
+    pub fn new(vms: Vms<H>, failover: FailoverMode) -> Self {
+        Self { vms, followed: Mutex::new(failover) }
     }
 }
 
@@ -128,6 +154,7 @@ impl<H: Host> Renewer for VmRenewer<H> {
             Err(VmError::Lock(error @ (LockError::NotHolder { .. } | LockError::Held { .. }))) => {
                 Err(NotRenewed::Refused(error))
             }
+            Err(VmError::Lock(error)) => Err(NotRenewed::Failed(error)),
             Err(error) => Err(NotRenewed::Failed(LockError::Invalid(error.to_string()))),
         }
     }

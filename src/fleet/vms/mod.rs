@@ -5,6 +5,8 @@
 //! | `host`, `migration` | decided by a quorum, under the lock of the VM's document | one owner, one token |
 //! | `keep_stopped` | decided by a quorum | while it is set, no worker gets the VM |
 //! | `failover` | decided by a quorum | while it is set, no worker takes the VM from its host: see `failover` |
+//! | `pinned_to` | decided by a quorum | while it is set, only this worker gets the VM: see `failover` |
+//! | `lease_ended` | `lww` | tells the members that do not vote: see `upkeep` |
 //! | `standby_call` | `lww` | asks the target of a migration whether it has a standby |
 //! | `power_state` | `contested`, `running` over `paused` over `stopped` | another node's write does not stop a running VM |
 //! | `size` | `contested`, resolved by `max` | concurrent resizes keep the most cores and the most memory |
@@ -18,6 +20,7 @@
 
 mod failover;
 pub mod running;
+mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,6 +28,7 @@ use std::str::FromStr;
 
 pub use failover::VmRenewer;
 pub use folkmoot_base::vms::{FailoverMode, Migration, Size, VmSpec};
+use folkmoot_core::document::collections::VM_LEASE_ENDED;
 use folkmoot_core::document::{AddressError, Edit};
 use folkmoot_core::engine::paxos::{Decision, LeaseState, Take};
 pub use running::{VmCaller, VmRun, VmStop, Vms};
@@ -35,7 +39,7 @@ use super::name::{NameError, check_name, shortened};
 use crate::broken_as_write_error;
 use crate::capacity::CapacityError;
 use crate::deciding::DecideError;
-use crate::leases::LockError;
+use crate::leases::{LeaseEnd, LockError};
 use crate::workers::Withheld;
 use crate::write::WriteError;
 
@@ -107,6 +111,8 @@ pub struct Vm {
     pub keep_stopped: bool,
     /// The reaction to a host that cannot renew the lease.
     pub failover: FailoverMode,
+    /// The only worker that may start the VM. It is set only with manual failover, while the VM has no host.
+    pub pinned_to: Option<String>,
     /// The cores and the memory, if they are known.
     pub size: Option<Size>,
     /// The size of each disk in MiB, by its name.
@@ -129,6 +135,8 @@ pub struct Vm {
     pub last_supervised_on: BTreeSet<String>,
     /// The state of the host's lease, as the answering node knows it; `None` if there is no host.
     pub lease: Option<LeaseState>,
+    /// The end of a lease, as a voter has recorded it. The host may have renewed the lease since.
+    pub lease_ended: Option<LeaseEnd>,
     /// Decided fields that may be outdated, because this node reaches no quorum.
     pub stale: Vec<String>,
 }
@@ -205,6 +213,17 @@ pub enum VmError {
         worker: String,
         /// Its fencing token.
         token: u64,
+    },
+    /// The VM has manual failover, and only another worker may start it.
+    #[error(
+        "VM `{id}` has manual failover, so only `{worker}` may start it. To move it, run `folkmoot vm migrate {id} \
+         --to WORKER`"
+    )]
+    Pinned {
+        /// The name of the VM.
+        id: String,
+        /// The name of that worker.
+        worker: String,
     },
     /// The VM has manual failover, and its supervisor is not silent yet.
     #[error(
@@ -287,13 +306,17 @@ impl Vm {
         let tokens = map("running_under");
         let (supervised, ended): (Vec<_>, Vec<_>) =
             map("supervised_under").into_iter().partition(|(host, token)| tokens.get(host) == Some(token));
+        // Nodes of version 0.3 start a VM and change its mode without clearing the pin.
+        let mode = failover::mode_in(fields);
+        let pinned_to = text(failover::PINNED_TO).filter(|_| mode == FailoverMode::Manual && text("host").is_none());
         Self {
             id: id.to_owned(),
             power: text("power_state").and_then(|name| name.parse().ok()).unwrap_or(Power::Stopped),
             host: text("host").map(str::to_owned),
             migration: fields.get("migration").and_then(|json| Migration::deserialize(json).ok()),
             keep_stopped: fields.get("keep_stopped").and_then(Json::as_bool).unwrap_or_default(),
-            failover: failover::mode_in(fields),
+            failover: mode,
+            pinned_to: pinned_to.map(str::to_owned),
             size: fields.get("size").and_then(|json| Size::deserialize(json).ok()),
             disks: map("disks").into_iter().filter_map(|(disk, mb)| Some((disk, mb.as_u64()?))).collect(),
             network: map("network").into_iter().collect(),
@@ -305,6 +328,7 @@ impl Vm {
             last_supervised_on: ended.into_iter().map(|(host, _)| host).collect(),
             running_under: tokens.into_iter().filter_map(|(host, of)| Some((host, of.as_u64()?))).collect(),
             lease: None,
+            lease_ended: fields.get(VM_LEASE_ENDED).and_then(|json| LeaseEnd::deserialize(json).ok()),
             stale,
         }
     }
@@ -314,7 +338,8 @@ impl Vm {
         self.running_on.len() > 1
     }
 
-    /// True if the lease of the last host ended before that host reported a stop. Another worker can now take the VM.
+    /// True if the lease of the last host ended before that host reported a stop. With automatic failover, another
+    /// worker can now take the VM.
     pub fn is_expired(&self) -> bool {
         match self.host {
             Some(_) => self.lease == Some(LeaseState::Expired),
@@ -327,10 +352,10 @@ impl Vm {
         self.host.is_some() && (self.lease != Some(LeaseState::Expired) || !self.failover.is_auto())
     }
 
-    /// True if no worker has the VM, although it was supervised or migrating, and nobody has ordered a stop.
+    /// True if no worker has the VM, although it was supervised, pinned or migrating, and nobody has ordered a stop.
     pub fn is_down(&self) -> bool {
-        let should_run = !self.keep_stopped && (!self.last_supervised_on.is_empty() || self.migration.is_some());
-        should_run && self.host.is_none() && self.running_on.is_empty()
+        let should_run = !self.last_supervised_on.is_empty() || self.migration.is_some() || self.pinned_to.is_some();
+        should_run && !self.keep_stopped && self.host.is_none() && self.running_on.is_empty()
     }
 
     /// The state in one word: `expired`, or the power state.
@@ -379,28 +404,37 @@ impl Vm {
         }
     }
 
-    /// Plans a migration. The host that runs the VM must agree.
+    /// Plans a migration from the host of the VM, or from the worker to which it is pinned.
     pub fn migrate(&self, to: &str) -> Result<Migration, VmError> {
         check_worker(to)?;
-        let from = self.host.clone().ok_or(VmError::NotRunning)?;
-        if from == to { Err(VmError::There(from)) } else { Ok(Migration { from, to: to.to_owned() }) }
+        let from = self.host.clone().or_else(|| self.pinned_to.clone()).ok_or(VmError::NotRunning)?;
+        if from == to && self.host.is_some() {
+            Err(VmError::There(from))
+        } else {
+            Ok(Migration { from, to: to.to_owned() })
+        }
     }
 
-    /// Assigns the VM to a worker for the duration of a lease, unless it must stay stopped. Clears any migration.
+    /// Assigns the VM to a worker for the duration of a lease, unless it must stay stopped. Clears any migration,
+    /// and any pin.
     pub fn run(take: Take) -> Decision {
-        let set = vec![("host".to_owned(), Some(take.holder.as_str().into())), ("migration".to_owned(), None)];
+        let host = ("host".to_owned(), Some(take.holder.as_str().into()));
+        let set = vec![host, ("migration".to_owned(), None), failover::pin(None)];
         let tests = vec![("keep_stopped".to_owned(), None), failover::field(FailoverMode::Auto)];
         Decision { take: Some(take), tests, set, ..Decision::default() }
     }
 
     /// Like [`Vm::run`], with the mode of this VM. Without automatic failover, only its own host can follow a lease
-    /// that has ended, for example after a reboot.
+    /// that has ended, for example after a reboot. And if the VM is pinned, only that worker gets it.
     pub fn claim(&self, take: Take) -> Decision {
         let own = self.host.clone().filter(|host| *host == take.holder).map(Json::from);
+        let own_pin = failover::pin(self.pinned_to.as_deref().filter(|worker| *worker == take.holder));
+        let heeds_pin = self.failover == FailoverMode::Manual && own.is_none();
         let mut decision = Self::run(take);
         if !self.failover.is_auto() {
             decision.tests.splice(1.., [failover::field(self.failover), ("host".to_owned(), own)]);
         }
+        decision.tests.extend(heeds_pin.then_some(own_pin));
         if let FailoverMode::BecomingAuto(_) = self.failover {
             decision.set.push(failover::field(FailoverMode::Auto));
         }
@@ -423,8 +457,8 @@ impl Vm {
     }
 }
 
-/// Fields that only the host of a VM writes.
-pub const OF_ITS_HOST: [&str; 4] = folkmoot_core::document::collections::VM_FIELDS_OF_HOST;
+/// Fields that only the host of a VM writes, or a voter on its behalf.
+pub const OF_ITS_HOST: [&str; 5] = folkmoot_core::document::collections::VM_FIELDS_OF_HOST;
 
 /// True if a quorum has assigned the VM to a host, or if a host reports that it runs the VM.
 pub fn is_run(fields: &Map<String, Json>) -> bool {
@@ -451,7 +485,8 @@ pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
     if is_run(&fields) {
         fields.insert("power_state".to_owned(), Power::Stopped.name().into());
     }
-    for field in ["host", "migration", "standby_call", "running_on", "running_under", "supervised_under"] {
+    let of_run = ["running_on", "running_under", "supervised_under", VM_LEASE_ENDED];
+    for field in ["host", "migration", failover::PINNED_TO, "standby_call"].into_iter().chain(of_run) {
         fields.remove(field);
     }
     fields
@@ -596,6 +631,18 @@ mod tests {
     }
 
     #[test]
+    fn a_pin_counts_only_with_manual_failover_and_while_the_vm_has_no_host() {
+        let pinned = json!({ "failover": "manual", "pinned_to": "ash" });
+        assert!(vm(pinned.clone()).is_down());
+        assert_eq!(vm(pinned.clone()).migrate("oak"), Ok(Migration { from: "ash".into(), to: "oak".into() }));
+        for (field, value) in [("failover", Json::Null), ("host", json!("oak"))] {
+            let mut fields = pinned.clone();
+            fields[field] = value;
+            assert_eq!(vm(fields).pinned_to, None, "{field}");
+        }
+    }
+
+    #[test]
     fn a_write_of_the_whole_vm_leaves_it_running() {
         let put = |here: Json| Json::Object(put_over(Map::new(), here.as_object().unwrap()));
         let runs = json!({ "power_state": "running", "running_on": ["ash"], "running_under": { "ash": 7 } });
@@ -611,7 +658,8 @@ mod tests {
     fn a_vm_is_restored_stopped_and_free() {
         let restore = |fields: Json| Json::Object(restored(fields.as_object().unwrap().clone()));
         let ran = json!({ "power_state": "paused", "host": "ash", "running_on": ["ash"], "running_under": { "ash": 7 },
-                          "migration": { "from": "ash", "to": "oak" }, "size": { "cpus": 1, "memory_mb": 2 } });
+                          "migration": { "from": "ash", "to": "oak" }, "size": { "cpus": 1, "memory_mb": 2 },
+                          "pinned_to": "ash", "lease_ended": { "token": 7, "renewal": 0 } });
         assert_eq!(restore(ran), json!({ "power_state": "stopped", "size": { "cpus": 1, "memory_mb": 2 } }));
         let noted = json!({ "power_state": "running", "note": "by hand" });
         assert_eq!(restore(noted.clone()), noted);

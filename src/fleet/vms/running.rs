@@ -12,7 +12,8 @@ use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use serde_json::{Map, Value as Json};
 
-use super::{COLLECTION, Migration, Vm, VmError, check_worker, migration_decision, started, stopped};
+use super::failover::{free_and_pin, mode_in, pin};
+use super::{COLLECTION, FailoverMode, Migration, Vm, VmError, check_worker, migration_decision, started, stopped};
 use crate::capacity::{Amounts, Capacities, Capacity, CapacityError, Placed};
 use crate::deciding::{DecideError, Decided, decide, read_decided};
 use crate::host::{Host, fields};
@@ -37,7 +38,7 @@ const STANDBY_WAIT: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VmCaller {
     /// A program that follows `keep_stopped` and `migration`, as `folkmoot vm run ID -- COMMAND` does. While it has the
-    /// lease, only its own report releases the VM.
+    /// lease, only its own report releases the VM. With manual failover, the VM then stays pinned to its worker.
     Supervisor,
     /// An operator, or any other program.
     Other,
@@ -62,6 +63,8 @@ pub struct VmRun<T> {
     pub lease: Duration,
     /// The fencing token, and the time for which it is valid.
     pub grant: Grant<T>,
+    /// The mode that a supervisor follows until its first renewal. For other callers, it is always `Auto`.
+    pub failover: FailoverMode,
 }
 
 /// The result of stopping a VM.
@@ -111,7 +114,9 @@ impl<H: Host> Vms<H> {
             let (vms, vm, taker) = (self.clone(), id.to_owned(), worker.to_owned());
             let attempt = self.host.to_end(async move { vms.attempt(caller, &vm, &taker, lease).await }).await;
             match attempt {
-                Err(VmError::Runs { .. } | VmError::Manual { .. }) if self.host.clock() < deadline => {
+                Err(VmError::Runs { .. } | VmError::Manual { .. } | VmError::Pinned { .. })
+                    if self.host.clock() < deadline =>
+                {
                     self.await_free(&address(id)?, worker, deadline).await;
                 }
                 ended => return ended,
@@ -127,8 +132,9 @@ impl<H: Host> Vms<H> {
             self.host.sleep_until((self.host.clock() + LOOK).min(deadline)).await;
             self.answer_call(address.id(), worker);
             let before = std::mem::replace(&mut known, host());
+            let is_pinned = self.get(address.id()).is_ok_and(|vm| vm.pinned_to.is_some_and(|other| other != worker));
             let mut is_held = true;
-            if known != before || self.host.clock() >= asked + ASK_EVERY {
+            if !is_pinned && (known != before || self.host.clock() >= asked + ASK_EVERY) {
                 is_held = read_lock(&self.host, name).await.is_ok_and(|lock| lock.held.is_some());
                 asked = self.host.clock();
             }
@@ -247,13 +253,14 @@ impl<H: Host> Vms<H> {
             edits.push(Edit::SetKey { field: "supervised_under".into(), key, value });
         }
         let written = self.write(&address, edits).await;
-        // If the write failed, the worker does not start the VM. So release the VM for other workers. `NotDurable` is
+        // If the write failed, the worker does not start the VM. So release the VM, as after a crash. `NotDurable` is
         // an exception: other nodes already see the VM as running, so they must wait until the lease ends.
         if written.as_ref().is_err_and(|error| !matches!(error, WriteError::NotDurable(_))) {
-            let _ = decide(&self.host, self.host.draw(), &address, &Vm::free(worker, grant.token)).await;
+            let _ = self.release(VmCaller::Supervisor, &address, worker, grant.token).await;
         }
         written?;
-        Ok(VmRun { id: id.to_owned(), worker: worker.to_owned(), lease, grant })
+        let failover = if caller == VmCaller::Supervisor { mode_in(&decided.fields) } else { FailoverMode::Auto };
+        Ok(VmRun { id: id.to_owned(), worker: worker.to_owned(), lease, grant, failover })
     }
 
     async fn claim(&self, address: &Address, worker: &str, lease: Duration) -> Result<Decided<H::Time>, VmError> {
@@ -276,6 +283,9 @@ impl<H: Host> Vms<H> {
                 let token = read_lock(&self.host, address.as_str()).await?.token;
                 return Err(VmError::Manual { id, worker: host, token });
             }
+            if let Some(other) = vm.pinned_to.clone().filter(|other| other != worker) {
+                return Err(VmError::Pinned { id, worker: other });
+            }
         }
         Err(DecideError::Quorum(QuorumError::Unknown).into())
     }
@@ -289,19 +299,40 @@ impl<H: Host> Vms<H> {
     /// token under which this worker ran the VM, even if another worker runs the VM now.
     ///
     /// If a supervisor still has the lease, the VM may still run. Then this call only orders the stop, like
-    /// [`Vms::keep_stopped`]. A migration that is already ordered goes on.
+    /// [`Vms::keep_stopped`]. A migration that is already ordered goes on. With manual failover, the call fails
+    /// instead, until the lease has ended.
     pub async fn stop(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
         self.stop_as(VmCaller::Other, id, worker, token).await
     }
 
     /// Like [`Vms::stop`]. A supervisor calls this when no process of the VM is left.
     pub async fn stop_as(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
-        check_worker(worker)?;
-        let (vms, id, worker) = (self.clone(), id.to_owned(), worker.to_owned());
-        self.host.to_end(async move { vms.end(caller, &id, &worker, token).await }).await
+        self.report_stop(caller, id, worker, token, false).await
     }
 
-    async fn end(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
+    /// Like [`Vms::stop_as`]. `is_silent` says that the worker sends no heartbeats. With manual failover, the report
+    /// of a person then counts even before the lease has ended.
+    pub async fn report_stop(
+        &self,
+        caller: VmCaller,
+        id: &str,
+        worker: &str,
+        token: u64,
+        is_silent: bool,
+    ) -> Result<VmStop, VmError> {
+        check_worker(worker)?;
+        let (vms, id, worker) = (self.clone(), id.to_owned(), worker.to_owned());
+        self.host.to_end(async move { vms.end(caller, &id, &worker, token, is_silent).await }).await
+    }
+
+    async fn end(
+        &self,
+        caller: VmCaller,
+        id: &str,
+        worker: &str,
+        token: u64,
+        is_silent: bool,
+    ) -> Result<VmStop, VmError> {
         let address = address(id)?;
         let lock = read_lock(&self.host, address.as_str()).await;
         let vm = self.get(id)?;
@@ -317,7 +348,8 @@ impl<H: Host> Vms<H> {
             return Err(VmError::NotRunBy { id: id.to_owned(), worker: worker.to_owned(), token });
         }
         let is_host = lock.as_ref().map_or_else(|_| vm.host.clone(), holder).as_deref() == Some(worker);
-        if caller == VmCaller::Other && is_host && vm.supervised_on.contains(worker) {
+        let is_for_supervisor = caller == VmCaller::Other && is_host && vm.supervised_on.contains(worker);
+        if is_for_supervisor && vm.failover.is_auto() {
             // A release would let a standby start the VM while it still runs here.
             let order = Decision { tests: vec![("migration".to_owned(), None)], ..order(Some(token), true) };
             return match decide(&self.host, self.host.draw(), &address, &order).await {
@@ -327,17 +359,40 @@ impl<H: Host> Vms<H> {
                 Err(error) => Err(error.into()),
             };
         }
+        // Nobody takes a VM with manual failover back, so the word of a person stands in for that of a lost supervisor.
+        if is_for_supervisor && !is_silent {
+            // Only the voters can tell whether the lease has ended.
+            lock?;
+            if self.lease_end(&vm).is_none() {
+                return Err(VmError::NotSilent { id: id.to_owned(), worker: worker.to_owned() });
+            }
+        }
         self.write(&address, stopped(&vm, worker)).await?;
         if !self.host.planted(Mutant::RoomNotFreed) {
             self.leave_room(id, worker).await;
         }
-        match decide(&self.host, self.host.draw(), &address, &Vm::free(worker, token)).await {
-            Ok(_) => Ok(VmStop { unreleased: None }),
+        match self.release(caller, &address, worker, token).await {
+            Ok(()) => Ok(VmStop { unreleased: None }),
             Err(error @ (DecideError::Quorum(_) | DecideError::NotHolder { .. } | DecideError::Differs { .. })) => {
                 Ok(VmStop { unreleased: Some(error) })
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Gives up the lock. The voters refuse if this node has missed a change of the mode, or a migration.
+    async fn release(&self, caller: VmCaller, address: &Address, worker: &str, token: u64) -> Result<(), DecideError> {
+        let caller = if self.host.planted(Mutant::ManualMovesAfterCrash) { VmCaller::Other } else { caller };
+        let mut known = fields(&self.host, address).unwrap_or_default().0;
+        for _ in 0..ORDER_ATTEMPTS_MAX {
+            let decision = free_and_pin(&known, caller, worker, token);
+            match decide(&self.host, self.host.draw(), address, &decision).await {
+                Err(DecideError::Differs { field, .. }) if field != "host" => {}
+                decided => return decided.map(drop),
+            }
+            known = read_decided(&self.host, address).await?.fields;
+        }
+        Err(QuorumError::Unknown.into())
     }
 
     /// With `true`, orders the supervisor to stop the VM, and lets no worker run it. With `false`, ends this order.
@@ -357,11 +412,20 @@ impl<H: Host> Vms<H> {
         Err(DecideError::Quorum(QuorumError::Unknown).into())
     }
 
-    /// Sets the migration target. The worker `to` can run the VM after the current worker has stopped it.
+    /// Sets the migration target. The worker `to` can run the VM after the current worker has stopped it. With
+    /// the token 0, moves the pin of a VM that no worker runs.
     pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmError> {
         admit(&self.host, to).await?;
-        let migration = self.get(id)?.migrate(to)?;
-        decide(&self.host, self.host.draw(), &address(id)?, &migration_decision(&migration, token)).await?;
+        let vm = self.get(id)?;
+        let migration = vm.migrate(to)?;
+        let decision = match (&vm.pinned_to, token) {
+            // Without a token, the voters refuse if a worker has got the VM meanwhile.
+            (Some(_), 0) => {
+                Decision { set: vec![pin(Some(to)), ("migration".to_owned(), None)], ..Decision::default() }
+            }
+            _ => migration_decision(&migration, token),
+        };
+        decide(&self.host, self.host.draw(), &address(id)?, &decision).await?;
         Ok(migration)
     }
 
@@ -392,16 +456,6 @@ impl<H: Host> Vms<H> {
         }
     }
 
-    /// Takes the VM from its host if this node has seen that the lease expired. If no host runs the VM, returns false
-    /// and leaves the lock unchanged, because somebody else may hold it.
-    pub async fn take_back(&self, id: &str) -> Result<bool, VmError> {
-        let holder = self.host.look(|replica| replica.id().node.to_string());
-        let take = Take { holder, lease: Duration::from_secs(1), request: self.host.draw() };
-        let Some(decision) = self.get(id)?.lapse(take) else { return Ok(false) };
-        decide(&self.host, self.host.draw(), &address(id)?, &decision).await?;
-        Ok(true)
-    }
-
     /// The VM as this node knows it.
     pub fn get(&self, id: &str) -> Result<Vm, VmError> {
         let address = address(id)?;
@@ -413,7 +467,10 @@ impl<H: Host> Vms<H> {
     /// Reads a VM from the fields of its document.
     pub fn vm(&self, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Vm {
         let mut vm = Vm::of(id, fields, stale);
-        vm.lease = vm.host.as_ref().map(|_| lease_of(&self.host, &thing(id)));
+        // For a moment, the record can outlast its run or the manual failover.
+        let started = vm.host.as_ref().and_then(|host| vm.running_under.get(host)).copied().unwrap_or_default();
+        let recorded = vm.lease_ended.filter(|end| end.token >= started && !vm.failover.is_auto());
+        vm.lease = vm.host.as_ref().map(|_| lease_of(&self.host, &thing(id), recorded));
         vm
     }
 
@@ -430,8 +487,8 @@ fn order(token: Option<u64>, is_stopped: bool) -> Decision {
     Decision { token, set, ..Decision::default() }
 }
 
-/// The name under which a VM reserves capacity on a worker.
-fn thing(id: &str) -> String {
+/// The name of a VM's document and lock. The VM also reserves capacity under this name.
+pub(super) fn thing(id: &str) -> String {
     format!("{COLLECTION}/{id}")
 }
 

@@ -155,7 +155,14 @@ impl Lock {
     /// Asks a quorum for the state of the lock. If somebody holds it, this node starts to watch its lease.
     pub async fn read(&self) -> Result<LockStatus, LockError> {
         let lock = leases::read_lock(&self.node, &self.name).await?;
-        Ok(lock_status(&self.name, &lock, &self.node.inner.replica.read(), self.node.now()))
+        let (replica, now) = (self.node.inner.replica.read(), self.node.now());
+        let status = lock_status(&self.name, &lock, &replica, now);
+        // A member that does not vote sees no renewals. But it knows the end once two reads, a lease apart, are equal.
+        let has_ended = replica.ballots().watch().expired(&self.name, now.mono_us).is_some();
+        Ok(LockStatus {
+            lease: status.lease.map(|lease| if has_ended { LeaseState::Expired } else { lease }),
+            ..status
+        })
     }
 
     async fn ask(&self, change: LockChange) -> Result<LockVerdict, QuorumError> {
@@ -227,8 +234,16 @@ pub struct LockGuard {
 /// Renews a lock until the returned guard is dropped. If the lease cannot be renewed, the guard reports the loss before
 /// another holder can get the lock.
 pub(crate) fn keep(node: &DataNode, grant: &Grant, lease: Duration) -> LockGuard {
+    keep_with(HostRenewer(node.clone()), grant, lease)
+}
+
+/// Like [`keep`], with another way to renew.
+pub(crate) fn keep_with<R>(renewer: R, grant: &Grant, lease: Duration) -> LockGuard
+where
+    R: Renewer<Time = Instant> + Send + Sync + 'static,
+{
     let (report, lost) = watch::channel(None);
-    let mut keeper = LeaseKeeper::of(Holder::of(node), grant, lease);
+    let mut keeper = LeaseKeeper::of(Holder::of(renewer), grant, lease);
     let keeper = tokio::spawn(async move {
         loop {
             if let Err(lost) = keeper.renewed().await {
@@ -240,20 +255,20 @@ pub(crate) fn keep(node: &DataNode, grant: &Grant, lease: Duration) -> LockGuard
 }
 
 /// Renews a lease at a node. Its clock begins at the present `Instant`, but also runs while the host is suspended.
-struct Holder {
-    node: HostRenewer<DataNode>,
+struct Holder<R> {
+    renewer: R,
     start: Instant,
     /// The [`boot_time`] at `start`.
     boot_start: Duration,
 }
 
-impl Holder {
-    fn of(node: &DataNode) -> Self {
-        Self { node: HostRenewer(node.clone()), boot_start: boot_time(), start: Instant::now() }
+impl<R> Holder<R> {
+    fn of(renewer: R) -> Self {
+        Self { renewer, boot_start: boot_time(), start: Instant::now() }
     }
 }
 
-impl Renewer for Holder {
+impl<R: Renewer<Time = Instant> + Sync> Renewer for Holder<R> {
     type Time = Instant;
 
     fn time(&self) -> Instant {
@@ -267,7 +282,11 @@ impl Renewer for Holder {
     async fn renew(&self, name: &str, token: u64) -> Result<Instant, NotRenewed> {
         // Measure this before the request. A suspend during the request uses up the new lease.
         let suspended = self.time().saturating_duration_since(Instant::now());
-        Ok(self.node.renew(name, token).await? + suspended)
+        Ok(self.renewer.renew(name, token).await? + suspended)
+    }
+
+    fn is_lasting(&self) -> bool {
+        self.renewer.is_lasting()
     }
 }
 
@@ -329,7 +348,7 @@ mod tests {
         let (lock, lease) = (node.lock("l"), Duration::from_secs(600));
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
         let after_suspend = |suspend| {
-            let holder = Holder::of(node.data());
+            let holder = Holder::of(HostRenewer(node.data().clone()));
             LeaseKeeper::of(Holder { start: holder.start + suspend, ..holder }, &grant, lease)
         };
         assert!(matches!(after_suspend(lease).renewed().await, Err(Lost::RunsOut { left_ms: 0, .. })));

@@ -26,7 +26,7 @@ pub(crate) async fn tidy(node: DataNode) {
             quorum_since = Instant::now();
         }
         Tasks::of(&node).tidy().await;
-        Vms::of(&node).tidy(quorum_since.elapsed()).await;
+        Vms::of(&node).0.tidy(quorum_since.elapsed()).await;
     }
 }
 

@@ -70,7 +70,7 @@ impl<'a> Hosts<'a> {
     }
 
     fn status(&mut self, vm: vms::Vm) -> Vm {
-        // No voter takes back a VM with manual failover, so other members never see that its lease has ended.
+        // With manual failover, a person may report the stop once the supervisor is silent, even within a long lease.
         let (is_manual, workers) = (!vm.failover.is_auto(), Workers::of(self.node));
         let is_silent = |host: &String| {
             is_manual && vm.supervised_on.contains(host) && workers.get(host).is_ok_and(|worker| !worker.alive)
@@ -90,7 +90,7 @@ impl<'a> Hosts<'a> {
 /// Converts a VM to its API form.
 fn status_of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>) -> Vm {
     let (split, is_expired) = (vm.is_split(), vm.is_expired());
-    let vms::Vm { id, power, host, migration, size, disks, network, snapshots, hidden_snapshots, .. } = vm;
+    let vms::Vm { id, power, host, migration, size, disks, network, snapshots, hidden_snapshots, pinned_to, .. } = vm;
     let vms::Vm { restarts, running_on, running_under, supervised_on, keep_stopped, failover, lease, stale, .. } = vm;
     let power = match power {
         _ if is_expired => VmState::Expired,
@@ -114,6 +114,7 @@ fn status_of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>) -> Vm {
         migration,
         keep_stopped,
         failover,
+        pinned_to,
         size,
         disks,
         network,

@@ -6,17 +6,14 @@ use folkmoot_core::document::Edit;
 use folkmoot_fleet::deciding::read_decided;
 pub use folkmoot_fleet::vms::VmStop;
 use folkmoot_fleet::vms::running::address;
-use folkmoot_fleet::vms::{COLLECTION, FailoverMode, Migration, Vm, VmCaller, VmError, VmSpec};
+use folkmoot_fleet::vms::{COLLECTION, FailoverMode, Migration, Vm, VmCaller, VmError, VmRenewer, VmSpec};
 use folkmoot_fleet::{Host, vms};
 
-use crate::cluster::ballots::Quorum;
-use crate::cluster::lock::{Grant, LockGuard, keep};
+use crate::cluster::lock::{Grant, LockGuard, keep_with};
 use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Receipt};
 use crate::fleet::workers::Workers;
 
-/// The maximum number of VMs that a voter takes away from their hosts in one round.
-const TIDIED_MAX: usize = 64;
 /// A creation needs no quorum, so it waits only this long for the voters.
 const OLD_STOP_WAIT: Duration = Duration::from_secs(1);
 
@@ -73,28 +70,10 @@ impl Vms {
         ))
     }
 
-    /// Renews the lease until the returned guard is dropped. The guard reports when the VM must stop.
+    /// Renews the lease until the returned guard is dropped. The guard reports when the VM must stop. For a supervisor,
+    /// it follows the failover: with `Manual`, the VM need not stop when its lease ends.
     pub fn keep(&self, run: &VmRun) -> LockGuard {
-        keep(&self.0.host, &run.grant, run.lease)
-    }
-
-    /// Takes a VM away from its host if this voter saw that the lease ended. `quorum_for` says how long this node has
-    /// had a quorum. Without a quorum, no host can renew its lease. So each host gets a full lease period after the
-    /// quorum returns.
-    pub(crate) async fn tidy(&self, quorum_for: Duration) {
-        let is_due = |lease_ms: Option<u64>| lease_ms.is_some_and(|ms| Duration::from_millis(ms) < quorum_for);
-        let lapsed = Quorum::of(&self.0.host).lapsed(COLLECTION).into_iter().filter(|(_, lease_ms)| is_due(*lease_ms));
-        let lapsed = lapsed.filter(|(id, _)| !self.get(id).is_ok_and(|vm| !vm.failover.is_auto()));
-        for (id, _) in lapsed.take(TIDIED_MAX) {
-            match self.0.take_back(&id).await {
-                Ok(true) => {
-                    tracing::warn!(vm = id, "the lease of the VM's host ran out: another worker can run the VM")
-                }
-                Ok(false) => {}
-                // The host renewed in time, or another voter was faster.
-                Err(error) => tracing::debug!(vm = id, %error, "left as it is"),
-            }
-        }
+        keep_with(VmRenewer::new(self.0.clone(), run.failover), &run.grant, run.lease)
     }
 
     /// Creates a disk, or makes it larger.
@@ -151,8 +130,8 @@ impl Vms {
         self.0.renew(id, token).await
     }
 
-    /// Like [`Vms::renew`], for a supervisor. `followed` is the mode that the previous call has returned, or `Auto` at
-    /// first. Only while that is `Manual` may the VM run beyond its lease. Make one call at a time.
+    /// Like [`Vms::renew`], for a supervisor. `followed` is the mode that the previous call has returned, or at first
+    /// the mode of the run. Only while that is `Manual` may the VM run beyond its lease. Make one call at a time.
     pub async fn renew_following(
         &self,
         id: &str,
@@ -184,18 +163,11 @@ impl Vms {
         self.stop_as(VmCaller::Other, id, worker, token).await
     }
 
-    /// Like [`Vms::stop`]. A supervisor calls this when no process of the VM is left.
+    /// Like [`Vms::stop`]. A supervisor calls this when no process of the VM is left. With manual failover, only its
+    /// own worker can then start the VM again, unless a migration is ordered.
     pub async fn stop_as(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
-        // Nobody takes such a VM back, so the word of a person stands in for that of a silent supervisor.
-        let is_its_run = |vm: &Vm| vm.supervised_on.contains(worker) && vm.runs_under(worker, token) == Some(true);
-        let is_answering = || Workers::of(&self.0.host).get(worker).is_ok_and(|worker| worker.alive);
-        let caller = match self.get(id).ok().filter(|vm| caller == VmCaller::Other && !vm.failover.is_auto()) {
-            Some(vm) if !is_its_run(&vm) || vm.host.as_deref() != Some(worker) => caller,
-            Some(vm) if vm.is_expired() || !is_answering() => VmCaller::Supervisor,
-            Some(_) => return Err(VmError::NotSilent { id: id.to_owned(), worker: worker.to_owned() }),
-            None => caller,
-        };
-        self.0.stop_as(caller, id, worker, token).await
+        let is_silent = !Workers::of(&self.0.host).get(worker).is_ok_and(|worker| worker.alive);
+        self.0.report_stop(caller, id, worker, token, is_silent).await
     }
 
     /// With `true`, orders the supervisor to stop the VM, and lets no worker run it. With `false`, ends this order.
@@ -205,7 +177,8 @@ impl Vms {
     }
 
     /// Sets the migration target. The worker `to` can run the VM after the current worker has stopped it.
-    /// If a supervisor runs the VM, a standby on `to` must wait for it.
+    /// If a supervisor runs the VM, a standby on `to` must wait for it. With the token 0, moves the pin of a VM that no
+    /// worker runs.
     pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmError> {
         let vm = self.get(id)?;
         if vm.supervised_on.contains(&vm.migrate(to).map(|migration| migration.from).unwrap_or_default()) {
@@ -226,8 +199,98 @@ mod tests {
     use super::*;
     use crate::Node;
     use crate::data::write::{WriteBody, WriteError};
+    use crate::testing::TestCluster;
 
     const LEASE: Duration = Duration::from_millis(400);
+    /// No test lasts so long.
+    const LONG: Duration = Duration::from_secs(600);
+
+    fn manual() -> VmSpec {
+        VmSpec { cpus: 1, memory_mb: 1, failover: FailoverMode::Manual, ..VmSpec::default() }
+    }
+
+    async fn supervise(vms: &Vms, worker: &str, lease: Duration) -> Result<VmRun, VmError> {
+        vms.run_as(VmCaller::Supervisor, "db", worker, lease, Duration::ZERO).await
+    }
+
+    async fn report(vms: &Vms, caller: VmCaller, run: &VmRun) {
+        assert_eq!(vms.stop_as(caller, "db", &run.worker, run.grant.token).await.unwrap().unreleased, None);
+    }
+
+    async fn until(vms: &Vms, holds: impl Fn(&Vm) -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while !vms.get("db").is_ok_and(|vm| holds(&vm)) {
+            assert!(Instant::now() < deadline, "{:?}", vms.get("db"));
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn after_its_process_has_ended_only_a_person_moves_a_vm_with_manual_failover() {
+        let node = Node::builder().start().await.unwrap();
+        let vms = node.vms();
+        let only = |worker: &str| Err(VmError::Pinned { id: "db".into(), worker: worker.into() });
+        vms.create("db", &manual()).await.unwrap();
+        report(&vms, VmCaller::Supervisor, &supervise(&vms, "ash", LONG).await.unwrap()).await;
+        assert_eq!(supervise(&vms, "oak", LONG).await, only("ash"));
+        assert!(vms.get("db").unwrap().is_down());
+
+        // A stop and a start are no order to move.
+        let run = supervise(&vms, "ash", LONG).await.unwrap();
+        vms.keep_stopped("db", true).await.unwrap();
+        report(&vms, VmCaller::Supervisor, &run).await;
+        vms.keep_stopped("db", false).await.unwrap();
+        assert_eq!(vms.run("db", "oak", LONG, Duration::ZERO).await, only("ash"));
+
+        let run = supervise(&vms, "ash", LONG).await.unwrap();
+        vms.0.migrate("db", run.grant.token, "oak").await.unwrap();
+        report(&vms, VmCaller::Supervisor, &run).await;
+        assert_eq!(supervise(&vms, "elm", LONG).await, only("oak"));
+        assert!(vms.migrate("db", run.grant.token, "elm").await.is_err(), "the VM no longer runs under this token");
+        vms.migrate("db", 0, "elm").await.unwrap();
+        assert_eq!(supervise(&vms, "oak", LONG).await, only("elm"));
+
+        // The report of a person frees the VM for all, and so does automatic failover.
+        report(&vms, VmCaller::Other, &supervise(&vms, "elm", LONG).await.unwrap()).await;
+        report(&vms, VmCaller::Supervisor, &supervise(&vms, "ash", LONG).await.unwrap()).await;
+        vms.set_failover("db", FailoverMode::Auto).await.unwrap();
+        report(&vms, VmCaller::Supervisor, &supervise(&vms, "oak", LONG).await.unwrap()).await;
+        supervise(&vms, "elm", LONG).await.unwrap();
+        node.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_member_that_does_not_vote_follows_the_end_and_the_renewal_of_a_lease() {
+        let cluster = TestCluster::start_with(2, |index, builder| builder.vote(index == 0)).await.unwrap();
+        let (voter, other) = (cluster.nodes()[0].vms(), cluster.nodes()[1].vms());
+        voter.create("db", &manual()).await.unwrap();
+        let run = supervise(&voter, "ash", Duration::from_secs(2)).await.unwrap();
+        until(&other, Vm::is_expired).await;
+        let kept = voter.keep(&run);
+        until(&other, |vm| vm.lease_ended.is_none() && vm.lease.is_some() && vm.state() == "running").await;
+        let early = other.0.stop("db", "ash", run.grant.token).await;
+        assert!(matches!(early, Err(VmError::NotSilent { .. })), "{early:?}");
+
+        drop(kept);
+        until(&other, Vm::is_expired).await;
+        assert_eq!(other.0.stop("db", "ash", run.grant.token).await.unwrap().unreleased, None);
+        until(&other, |vm| vm.host.is_none() && vm.lease_ended.is_none()).await;
+        cluster.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_supervisor_knows_of_manual_failover_before_its_first_renewal() {
+        let cluster = TestCluster::start_with(2, |index, builder| builder.vote(index == 0)).await.unwrap();
+        let (host, vms) = (&cluster.nodes()[1], cluster.nodes()[1].vms());
+        vms.create("db", &manual()).await.unwrap();
+        let run = supervise(&vms, "ash", LEASE).await.unwrap();
+        let cut = cluster.partition(&[&[host]]);
+        let mut kept = vms.keep(&run);
+        let lost = tokio::time::timeout(4 * LEASE, kept.lost()).await;
+        assert!(lost.is_err(), "{lost:?}");
+        drop((kept, cut));
+        cluster.shutdown().await;
+    }
 
     /// The runtime has one thread, so the deletion is already waiting for its turn when the VM starts.
     #[tokio::test]

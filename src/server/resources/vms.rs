@@ -74,7 +74,8 @@ pub(crate) fn operations(api: &mut Operations) {
         .description(
             "Reports that the worker has stopped the VM, so that another worker can run it. `token` is the one that \
              this worker got, even if another worker runs the VM by now. Without a quorum, `released` is false and \
-             the lease runs out by itself. If a supervisor has the lease, a report of anybody else only orders a stop.",
+             the lease runs out by itself. If a supervisor has the lease, a report of anybody else only orders a stop. \
+             With manual failover, a report with `supervisor` leaves the VM pinned to this worker.",
         )
         .problems_of(DECIDES);
     api.on("POST /v1/vms/{id}/heartbeat", "beatVm", heartbeat)
@@ -148,8 +149,9 @@ async fn run(req: ApiRequest, request: VmRunRequest) -> HandlerResult<VmRun> {
     let vms = req.node.vms();
     let run = vms.run_as(caller(supervisor), req.name(), &worker, lease, wait).await?;
     let (id, token) = (req.name().to_owned(), run.grant.token);
-    req.undo_if_left(async move { _ = vms.stop_as(caller(supervisor), &id, &worker, token).await }).await?;
-    Ok(granted((run.grant, FailoverMode::Auto)))
+    // No person reports this stop, so a VM with manual failover must stay with the worker.
+    req.undo_if_left(async move { _ = vms.stop_as(VmCaller::Supervisor, &id, &worker, token).await }).await?;
+    Ok(granted((run.grant, run.failover)))
 }
 
 fn caller(is_supervisor: bool) -> VmCaller {
@@ -228,6 +230,7 @@ impl From<VmError> for Problem {
             VmError::Manual { worker, token, .. } => {
                 Self::new(Kind::Held, said).with("holder", worker).with("token", token)
             }
+            VmError::Pinned { worker, .. } => Self::new(Kind::Held, said).with("holder", worker),
             VmError::NotRunBy { .. } => Self::new(
                 Kind::NotHolder,
                 format!("{said}. `folkmoot vm show` lists the valid tokens under `running_under`"),

@@ -301,3 +301,43 @@ async fn a_vm_keeps_its_reservation_if_two_requests_start_it_at_once() {
     let things: std::collections::BTreeSet<&str> = placed.map(|placed| placed["thing"].as_str().unwrap()).collect();
     assert_eq!(things.len(), 12, "{capacity}");
 }
+
+#[tokio::test]
+#[ignore = "slow: waits for a lease, and for an alert"]
+async fn a_member_that_does_not_vote_sees_that_a_vm_with_manual_failover_is_down_and_accepts_its_stop() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.launch(cluster.next("sled").with("--vote=off").with("--host-report=on")).await;
+    cluster.all_joined().await;
+    let (voter, host) = (&cluster[0].http, &cluster[1].http);
+    // This worker stays alive, so only the end of its lease allows the report.
+    host.shows("/v1/workers/node-1", |worker| worker["alive"] == true).await;
+    let mut tokens = Vec::new();
+    for (id, lease_ms) in [("7", 1_000), ("healthy", 600_000)] {
+        voter.post(&format!("/v1/vms/{id}"), json!({ "cpus": 1, "memory_mb": 1, "failover": "manual" })).await.ok();
+        let request = json!({ "worker": "node-1", "lease_ms": lease_ms, "supervisor": true });
+        let granted = voter.post(&format!("/v1/vms/{id}/run"), request).await.ok();
+        assert_eq!(granted["failover"], "manual");
+        tokens.push(granted["token"].as_u64().unwrap());
+    }
+    for http in [voter, host] {
+        http.shows("/v1/vms/7", |vm| vm["lease"] == "expired" && vm["power"] == "expired").await;
+        http.shows("/v1/vms/healthy", |vm| vm["lease"] == "held" && vm["condition"] == "running").await;
+        http.shows("/v1/alerts", |list| list["alerts"].to_string().contains("the VM 7 is down")).await;
+    }
+    let early = json!({ "worker": "node-1", "token": tokens[1] });
+    host.ask("DELETE", "/v1/vms/healthy/run", &[], early).await.refused(423, "held");
+    assert_eq!(stop(host, "node-1", tokens[0]).await.ok()["released"], true);
+    run(host, "oak", 60_000, 0).await.ok();
+    host.shows("/v1/vms/7", |vm| vm["lease"] == "held" && vm["host"] == "oak").await;
+}
+
+#[tokio::test]
+async fn a_member_that_does_not_vote_learns_from_two_reads_that_the_lease_of_a_lock_has_ended() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.launch(cluster.next("sled").with("--vote=off")).await;
+    cluster.all_joined().await;
+    let other = &cluster[1].http;
+    other.shows("/v1/voters", |voters| voters["quorum"] == true).await;
+    cluster[0].http.post("/v1/locks/l", json!({ "holder": "ada", "lease_ms": 500 })).await.ok();
+    other.shows("/v1/locks/l", |lock| lock["lease"] == "expired").await;
+}

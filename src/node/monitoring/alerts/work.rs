@@ -83,10 +83,20 @@ pub(super) fn vms_down(monitor: &Monitor) -> Option<Vec<Condition>> {
 
 fn not_started(vm: &Vm) -> Option<Condition> {
     let (id, last) = (&vm.id, vm.last_supervised_on.first());
-    let (cause, advice) = match (vm.migration.as_ref().map(|migration| &migration.to), last) {
+    let (cause, advice) = match (&vm.pinned_to, vm.migration.as_ref().map(|migration| &migration.to)) {
         _ if !vm.is_down() => return None,
-        (Some(to), _) => (format!("it moves to {to}, which does not start it"), format!("Start a supervisor on {to}")),
-        (None, last) => {
+        (Some(worker), _) => (
+            format!("its failover is manual, and {worker} does not start it"),
+            format!(
+                "Start a supervisor on {worker}, or read its output. To move the VM, run `folkmoot vm migrate {} --to \
+                 WORKER`",
+                quoted(id)
+            ),
+        ),
+        (None, Some(to)) => {
+            (format!("it moves to {to}, which does not start it"), format!("Start a supervisor on {to}"))
+        }
+        (None, None) => {
             let last = last?;
             (
                 format!("it has ended on {last}"),
@@ -99,7 +109,8 @@ fn not_started(vm: &Vm) -> Option<Condition> {
 }
 
 fn report_stop(vm: &Vm, worker: &str) -> String {
-    let token = vm.running_under.get(worker).copied().unwrap_or_default();
+    // A worker that has reported the stop without a quorum still has the lease, but no entry in `running_under`.
+    let token = vm.running_under.get(worker).copied().or(vm.lease_ended.map(|end| end.token)).unwrap_or_default();
     let command = format!("folkmoot vm stop {} --worker {} --token {token}", quoted(&vm.id), quoted(worker));
     format!("Make sure that the VM has ended on {worker}. Then run `{command}`")
 }

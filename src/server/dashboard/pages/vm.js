@@ -38,6 +38,7 @@ function facts(vm) {
     Power: [vm.power, vm.keep_stopped && prose('. No worker starts it until `folkmoot vm start`')],
     Migration: vm.migration && `${vm.migration.from} → ${vm.migration.to}`,
     Failover: vm.failover !== 'auto' && (vm.failover === 'manual' ? 'manual' : 'manual, until its host confirms auto'),
+    'Starts only on': vm.pinned_to,
     Size: sizeOf(vm),
     Disks: Object.entries(vm.disks).map(([disk, mb]) => `${disk} ${bytes(mb * 2 ** 20)}`).join(', '),
     Network: pairs(vm.network) && code(pairs(vm.network)),

@@ -27,6 +27,12 @@ impl Site {
         site
     }
 
+    async fn manual(id: &'static str) -> Self {
+        let site = Self::new(id).await;
+        site.cli("vm failover manual ID").await.ok();
+        site
+    }
+
     async fn cli(&self, words: &str) -> Ended {
         self.cluster[0].cli(&words.replace("ID", self.id).split(' ').collect::<Vec<_>>()).await
     }
@@ -194,8 +200,6 @@ async fn with_manual_failover_a_vm_outlives_the_quorum_and_only_a_person_moves_i
     let mut ash = site.supervisor("ash", GUEST, "starts").await;
     site.line("ash.pids").await;
     let oak = site.supervisor("oak --standby", GUEST, "its failover is manual").await;
-    // The supervisor follows the mode at its first renewal.
-    tokio::time::sleep(Duration::from_secs(2)).await;
     [1, 2].into_iter().for_each(|voter| site.cluster[voter].kill());
     stays(Duration::from_secs(7), async || assert!(site.has_guest())).await;
     site.cli("vm failover auto --all").await.failed(7);
@@ -225,5 +229,55 @@ async fn with_manual_failover_a_vm_outlives_the_quorum_and_only_a_person_moves_i
     site.cli("vm stop ID --worker ash --token 1").await.ok();
     text(&oak, "starts").await;
     site.runs_on(&["oak"]).await;
+    assert_eq!(site.overlaps(), 0);
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for several leases"]
+async fn with_manual_failover_a_vm_outlives_a_node_that_hangs_before_the_first_renewal() {
+    let site = Site::manual("early").await;
+    let script = format!("kill -STOP {}; {GUEST}", site.cluster[0].pid());
+    let _ash = site.supervisor("ash", &script, "starts").await;
+    site.line("ash.pids").await;
+    stays(Duration::from_secs(7), async || assert!(site.has_guest())).await;
+    site.cluster[0].thaw();
+    site.cluster[0].http.shows("/v1/vms/early", |vm| vm["lease"] == "held" && vm["condition"] == "running").await;
+    assert!(site.has_guest());
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for several starts, and for an alert"]
+async fn with_manual_failover_a_vm_starts_again_only_on_its_own_worker_until_a_person_moves_it() {
+    let site = Site::manual("pinned").await;
+    let (http, oak_pids) = (&site.cluster[0].http, site.cluster.dir().join("oak.pids"));
+    let next_start = async |worker: &str| {
+        let pids = site.line(&format!("{worker}.pids")).await;
+        std::fs::remove_file(site.cluster.dir().join(format!("{worker}.pids"))).unwrap();
+        pids.split_once(' ').unwrap().0.to_owned()
+    };
+    let mut ash = site.supervisor("ash --standby", GUEST, "starts").await;
+    let guest = next_start("ash").await;
+    let oak = site.supervisor("oak --standby", GUEST, "its failover is manual").await;
+    kill(&guest);
+    next_start("ash").await;
+    site.cli("vm stop ID").await.ok();
+    site.cli("vm start ID").await.ok();
+    next_start("ash").await;
+
+    // The guard reports the stop of a killed supervisor. The next supervisor ends as in a reboot.
+    ash.signal(Signal::KILL);
+    http.shows("/v1/vms/pinned", |vm| vm["pinned_to"] == "ash").await;
+    let mut ash = site.supervisor("ash --standby", GUEST, "starts").await;
+    next_start("ash").await;
+    ash.signal(Signal::TERM);
+    ash.ended().await.ok();
+    text(&oak, "only `ash` may start it").await;
+    assert!(site.cli("vm run ID --worker elm -- true").await.failed(121).contains("folkmoot vm migrate pinned"));
+    assert_eq!(site.cli("vm ls").await.rows(), "pinned\tstopped\t-\tmanual failover, pinned to ash\n");
+    http.shows("/v1/alerts", |list| list["alerts"].to_string().contains("ash does not start it")).await;
+    assert!(!oak_pids.exists());
+
+    site.cli("vm migrate ID --to oak").await.ok();
+    next_start("oak").await;
     assert_eq!(site.overlaps(), 0);
 }
