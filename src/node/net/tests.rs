@@ -122,6 +122,11 @@ async fn pair() -> (Node, LinkId, Node, LinkId) {
     pair_with(Limits::default(), Limits::default()).await
 }
 
+/// With these limits, a node dials a lost peer within [`PATIENCE`] only if it has a reason to hurry.
+fn long_backoff() -> Limits {
+    Limits { backoff_ms_min: 3_600_000, backoff_ms_max: 3_600_000, ..Limits::default() }
+}
+
 async fn pair_with(of_alice: Limits, of_bob: Limits) -> (Node, LinkId, Node, LinkId) {
     let mut alice = Node::start(Config { limits: of_alice, ..config(1) }).await;
     let mut bob = Node::start(Config { limits: of_bob, ..with_seed(2, &alice) }).await;
@@ -206,26 +211,22 @@ async fn nodes_that_dial_each_other_at_once_have_one_link_that_stays() {
 }
 
 #[tokio::test]
-async fn blocking_cuts_both_ways_at_once_and_unblocking_heals_within_a_second() {
+async fn blocking_cuts_both_ways_and_unblocking_heals_without_a_backoff() {
     for blocker in [0, 1] {
-        let (alice, _, bob, _) = pair().await;
+        let (alice, _, bob, _) = pair_with(long_backoff(), long_backoff()).await;
         let (mut blocker, mut other) = if blocker == 0 { (alice, bob) } else { (bob, alice) };
         blocker.can_dial(other.id).await;
         other.handle.urgent(true);
-        let cut = Instant::now();
         blocker.handle.set_blocked(BTreeSet::from([other.id]));
         let (_, reason) = blocker.link_down(other.id).await;
         other.link_down(blocker.id).await;
-        assert!(cut.elapsed() < Duration::from_secs(1), "{:?}", cut.elapsed());
         assert!(reason.contains("blocked"), "{reason}");
         tokio::join!(blocker.no_link_changes(1_500), other.no_link_changes(1_500));
         assert!(blocker.handle.peers()[0].blocked);
         assert_eq!(blocker.handle.peers()[0].state, PeerState::Idle);
-        let healed = Instant::now();
         blocker.handle.set_blocked(BTreeSet::new());
         let (blocker_id, other_id) = (blocker.id, other.id);
         let (a, b) = tokio::join!(blocker.link_up(other_id), other.link_up(blocker_id));
-        assert!(healed.elapsed() < Duration::from_secs(1), "{:?}", healed.elapsed());
         blocker.handle.send(other.id, a, vec![7]).unwrap();
         assert_eq!(other.message().await, (b, vec![7]));
     }
@@ -343,7 +344,7 @@ async fn only_allowed_nodes_can_connect() {
 
 #[tokio::test]
 async fn a_peer_that_restarts_with_its_key_is_linked_again() {
-    let (mut alice, _, bob, _) = pair().await;
+    let (mut alice, _, bob, _) = pair_with(long_backoff(), Limits::default()).await;
     let (id, address) = (bob.id, bob.address.clone());
     alice.handle.set_book(BTreeMap::from([(id, vec![address])]));
     let listen = vec![format!("/ip4/127.0.0.1/tcp/{}", bob.socket().port())];
@@ -351,12 +352,10 @@ async fn a_peer_that_restarts_with_its_key_is_linked_again() {
     let (_, reason) = alice.link_down(id).await;
     assert!(reason.contains("the peer closed the link"), "{reason}");
     alice.handle.urgent(true);
-    let began = Instant::now();
     // Bob has no seeds now, so Alice must dial him.
     let mut again = Node::start(Config { listen, ..config(2) }).await;
     assert_eq!(again.id, id);
     let (from_alice, _) = (again.link_up(alice.id).await, alice.link_up(id).await);
-    assert!(began.elapsed() < Duration::from_millis(1_500), "{:?}", began.elapsed());
     assert_eq!(from_alice, LinkId(1));
 }
 

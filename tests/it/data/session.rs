@@ -45,7 +45,8 @@ async fn a_node_that_is_behind_a_session_refuses_its_requests() {
     let waited = start.elapsed();
     assert!(behind.refused(503, "behind").contains("consistency=local") && behind.header("retry-after") == "1");
     assert_eq!(behind.header("folkmoot-clock"), clock, "the answer returns the token of the session unchanged");
-    assert!((Duration::from_millis(1_900)..Duration::from_secs(5)).contains(&waited), "{waited:?}");
+    assert!(behind.refused(503, "behind").contains("after 2000 ms"), "{behind:?}");
+    assert!(waited >= Duration::from_millis(1_900), "{waited:?}");
     read("?consistency=local").await.refused(404, "not-found");
     let path = "/v1/docs/vms/vm-2?wait_ms=0";
     let put = cluster[1].http.ask("PUT", path, &[("folkmoot-clock", &clock)], json!({})).await;

@@ -102,7 +102,8 @@ impl DataNode {
         }
         let _turn = self.turn_to_plan(&transaction).await?;
         for _ in 0..DRAFTS_MAX {
-            if let Attempt::Applied(applied) = block_in_place(|| self.attempt_on_copies(&transaction))? {
+            let attempt = || self.attempt_planned(&transaction, self.plan_on_copies(&transaction)?);
+            if let Attempt::Applied(applied) = block_in_place(attempt)? {
                 return Ok(applied);
             }
         }
@@ -176,9 +177,12 @@ impl DataNode {
         }
     }
 
-    /// Plans on copies. If a document has changed in the meantime, it tries again under the lock.
-    fn attempt_on_copies(&self, transaction: &Transaction) -> Result<Attempt, WriteError> {
-        let (resolved, planned) = self.plan_on_copies(transaction)?;
+    /// Applies a plan that was made on copies. If a document has changed since, it tries again under the lock.
+    fn attempt_planned(
+        &self,
+        transaction: &Transaction,
+        (resolved, planned): (Resolved, Box<Planned>),
+    ) -> Result<Attempt, WriteError> {
         // A stale plan is large, so it is dropped after the lock.
         let mut planned = Some(planned);
         let applied = self.inner.with_replica(|replica, now| {
@@ -284,71 +288,69 @@ fn resolve_all<'a>(writes: &[DocumentWrite], before: impl Fn(usize) -> Before<'a
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
+    use std::pin::pin;
 
+    use futures::FutureExt;
     use serde_json::{Map, Value as Json, json};
 
     use super::*;
     use crate::Node;
 
-    /// `writes` returns the longest hold of the lock, and the whole time, of each write. No hold may reach one part in
-    /// `parts` of that time. A busy host can stop a thread that has the lock, so the best of five tries counts.
-    async fn assert_brief(parts: u32, writes: impl AsyncFn(&Node) -> Vec<(Duration, Duration)>) {
-        let mut tries = Vec::new();
-        while tries.len() < 5 {
-            let node = Node::builder().start().await.unwrap();
-            let holds = writes(&node).await;
-            node.shutdown().await;
-            if holds.iter().all(|(held, took)| *held < *took / parts) {
-                return;
-            }
-            tries.push(holds);
+    fn writes(body: WriteBody) -> Vec<DocumentWrite> {
+        vec![DocumentWrite { missing: Missing::Create, ..DocumentWrite::new(Address::new("docs", "1").unwrap(), body) }]
+    }
+
+    /// One field with a text of this length.
+    fn text(bytes: usize) -> Map<String, Json> {
+        Map::from_iter([("text".to_owned(), "x".repeat(bytes).into())])
+    }
+
+    fn stored(node: &Node) -> Option<Map<String, Json>> {
+        node.read(&Address::new("docs", "1").unwrap()).unwrap().document.map(|resolved| resolved.view.fields)
+    }
+
+    /// Checks that the write is planned on copies. Such a write waits for its turn, while one that is planned under the
+    /// lock is applied or refused as soon as it is polled.
+    async fn write_on_copies(node: &Node, body: WriteBody) -> Result<(), WriteError> {
+        let before = stored(node);
+        let turn = node.data().state.drafting.turn(2 * QUICK_BYTES_MAX, 0, false).await.unwrap();
+        let mut write = pin!(node.write(writes(body), Durability::Memory));
+        assert!(write.as_mut().now_or_never().is_none() && stored(node) == before, "it was planned under the lock");
+        drop(turn);
+        write.await.map(drop)
+    }
+
+    #[tokio::test]
+    async fn a_small_write_to_a_small_document_is_applied_at_once() {
+        let node = Node::builder().start().await.unwrap();
+        let _ = node.write(writes(WriteBody::Put(text(1))), Durability::Memory).now_or_never();
+        assert_eq!(stored(&node), Some(text(1)));
+        node.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_large_write_is_checked_without_the_lock() {
+        let node = Node::builder().start().await.unwrap();
+        let too_long = || text(2 << 20);
+        let patch = WriteBody::MergePatch(too_long().into());
+        for body in [WriteBody::Put(too_long()), WriteBody::Restore(too_long()), patch] {
+            let refused = write_on_copies(&node, body).await.unwrap_err();
+            assert!(matches!(refused, WriteError::Plan { error: PlanError::TooLong { .. }, .. }), "{refused}");
         }
-        panic!("the lock was held too long: {tries:?}");
+        node.shutdown().await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn checking_a_large_write_holds_the_lock_briefly() {
-        assert_brief(4, async |node| {
-            let mut holds = Vec::new();
-            let too_long = json!({ "a": vec![0; 1 << 20] });
-            let fields = too_long.as_object().unwrap().clone();
-            for body in [WriteBody::Put(fields.clone()), WriteBody::Restore(fields), WriteBody::MergePatch(too_long)] {
-                let mut write = DocumentWrite::new(Address::new("docs", "1").unwrap(), body);
-                write.missing = Missing::Create;
-                let start = Instant::now();
-                let refused = node.write(vec![write], Durability::Memory).await.unwrap_err();
-                assert!(matches!(refused, WriteError::Plan { error: PlanError::TooLong { .. }, .. }), "{refused}");
-                holds.push((node.data().inner.replica.longest(), start.elapsed()));
-            }
-            holds
-        })
-        .await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_small_write_to_a_large_document_holds_the_lock_briefly() {
-        assert_brief(4, async |node| {
-            let mut holds = Vec::new();
-            let address = Address::new("docs", "1").unwrap();
-            let fields = (0..4).map(|n| (format!("f{n}"), vec![0; 400_000].into())).collect();
-            node.write(vec![DocumentWrite::new(address.clone(), WriteBody::Put(fields))], Durability::Memory)
-                .await
-                .unwrap();
-            let copies = vec![json!({ "op": "copy", "from": "/f0", "path": "/copy" }); 5];
-            let patches = [
-                WriteBody::MergePatch(json!({ "n": 1 })),
-                WriteBody::JsonPatch(serde_json::from_value(copies.into()).unwrap()),
-            ];
-            for body in patches {
-                let start = Instant::now();
-                let write = DocumentWrite::new(address.clone(), body);
-                node.write(vec![write], Durability::Memory).await.unwrap();
-                holds.push((node.data().inner.replica.longest(), start.elapsed()));
-            }
-            holds
-        })
-        .await;
+    #[tokio::test]
+    async fn a_small_patch_of_a_large_document_is_planned_without_the_lock() {
+        let node = Node::builder().start().await.unwrap();
+        write_on_copies(&node, WriteBody::Put(text(2 * QUICK_BYTES_MAX))).await.unwrap();
+        let copy = serde_json::from_value(json!([{ "op": "copy", "from": "/text", "path": "/copy" }])).unwrap();
+        for body in [WriteBody::MergePatch(json!({ "n": 1 })), WriteBody::JsonPatch(copy)] {
+            write_on_copies(&node, body).await.unwrap();
+        }
+        let fields = stored(&node).unwrap();
+        assert!(fields["n"] == 1 && fields["copy"] == fields["text"]);
+        node.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -377,32 +379,17 @@ mod tests {
         node.shutdown().await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_large_write_to_a_changing_document_holds_the_lock_briefly() {
-        assert_brief(8, async |node| {
-            let address = Address::new("docs", "1").unwrap();
-            let put = |fields: Json| {
-                let fields = fields.as_object().unwrap().clone();
-                vec![DocumentWrite::new(address.clone(), WriteBody::Put(fields))]
-            };
-            node.write(put(json!({ "n": 0 })), Durability::Memory).await.unwrap();
-            let (other, edited) = (node.clone(), address.clone());
-            let edits = tokio::spawn(async move {
-                for n in 0.. {
-                    let edit = Edit::Set { field: "n".into(), value: n.into() };
-                    let _ =
-                        other.write(vec![DocumentWrite::edit(edited.clone(), vec![edit])], Durability::Memory).await;
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                }
-            });
-            let large = put(json!({ "a": vec![0; 400_000], "b": vec![0; 400_000], "c": vec![0; 400_000] }));
-            let start = Instant::now();
-            let written = node.write(large, Durability::Memory).await;
-            assert!(matches!(written, Ok(_) | Err(WriteError::Busy { .. })), "{written:?}");
-            let hold = (node.data().inner.replica.longest(), start.elapsed());
-            edits.abort();
-            vec![hold]
-        })
-        .await;
+    #[tokio::test]
+    async fn a_stale_plan_is_made_again_under_the_lock_only_if_the_write_is_not_too_large() {
+        for (bytes, stored_bytes) in [(2 * QUICK_BYTES_MAX, 2 * QUICK_BYTES_MAX), (2 * LOCKED_BYTES_MAX, 1)] {
+            let node = Node::builder().start().await.unwrap();
+            let transaction = Transaction::new(Origin::Client, writes(WriteBody::Put(text(bytes))), Durability::Memory);
+            let plan = node.data().plan_on_copies(&transaction).unwrap();
+            node.write(writes(WriteBody::Put(text(1))), Durability::Memory).await.unwrap();
+            let attempt = node.data().attempt_planned(&transaction, plan).unwrap();
+            assert_eq!(matches!(attempt, Attempt::TooSlow), bytes != stored_bytes, "{bytes} bytes");
+            assert!(stored(&node) == Some(text(stored_bytes)), "{bytes} bytes");
+            node.shutdown().await;
+        }
     }
 }
