@@ -6,11 +6,14 @@ use folkmoot_contract::{Lock, LockRequest, Page};
 use folkmoot_core::clock::Millis;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, Table};
+use folkmoot_terminal::output::{Output, Table, each};
 
 use crate::conflicts::actor_name;
 use crate::shared_args::{HoldArgs, Id, RemoteArgs, describe_id};
 use crate::{job, shared_args};
+
+const NOT_A_VOTER: &str = "this node is not a voter, so it cannot list the locks: ask a node that `folkmoot voters` \
+                           lists, or name a lock in `folkmoot lock show`";
 
 /// Acquire, renew and release cluster-wide locks.
 ///
@@ -93,17 +96,18 @@ pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: 
         }
         LockCommand::Show(Id { id }) => output.rows(table(), &[locks.get(&id).await?], cells),
         LockCommand::Ls => {
-            let mut is_stale = false;
+            let (mut table, mut is_voter, mut is_stale) = (table(), true, false);
             let page = async |after| {
                 let page = locks.list(after).await?;
-                if !page.is_voter {
-                    output
-                        .say("this node is not a voter, so it knows no locks: ask a node that `folkmoot voters` lists");
-                }
-                is_stale = page.stale;
+                (is_voter, is_stale) = (page.is_voter, page.stale);
                 Ok(Page { items: page.items, next: page.next })
             };
-            output.list(table(), page, |_| false, cells).await?;
+            each(page, |lock: Lock| output.row(&mut table, &lock, cells(&lock))).await?;
+            // A script would take an empty list to mean that no lock is held.
+            if !is_voter {
+                return Err(Error::Failed(NOT_A_VOTER.to_owned()));
+            }
+            output.table(table)?;
             output.say_if_stale(is_stale);
             Ok(())
         }

@@ -153,6 +153,9 @@ pub struct MemberView {
     /// True if some members cannot dial it, because of a NAT or a firewall. Always false for a member that this node
     /// has had no link with.
     pub behind_nat: bool,
+    /// True if it is ephemeral: it may end without notice, and then expires soon.
+    #[serde(default)]
+    pub ephemeral: bool,
     /// How many of this node's writes the member has on its disk.
     pub has_of_us: u64,
     /// How many of this node's writes the member has not confirmed.

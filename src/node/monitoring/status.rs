@@ -44,6 +44,7 @@ impl Cluster {
                 addresses: member.addresses.clone(),
                 api: member.api.clone(),
                 behind_nat: replica.membership().attributes(id).is_behind_nat(),
+                ephemeral: member.expiry.is_ephemeral,
                 has_of_us: has,
                 lacks_of_us: due.saturating_sub(has),
             }

@@ -71,6 +71,8 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
             _ if view.incompatible.iter().any(|peer| peer.node == member.node) => {
                 Some(check.warning(format!("cannot reach {name}: it is incompatible"), "See `versions.members`"))
             }
+            // Its end is normal. An eviction would rotate the key for nothing.
+            _ if member.ephemeral => Some(check.ok(format!("the ephemeral member {name} is gone, and will expire"))),
             _ if key.as_ref().is_some_and(|key| key.is_missed_by(&member.node)) => Some(check.warning(
                 format!("cannot reach {name}: it has missed a rotation of the cluster key"),
                 format!("{NEW_JOIN_STRING}. If the host is lost, replace it, or run `folkmoot members rm {name}`"),
@@ -141,6 +143,8 @@ mod tests {
         findings[1].assert(Level::Warning, &["b is slow", "9 writes"]);
         assert_eq!(findings.len(), 2);
         members(&live(json!([member("c", "alive"), member("e", "unlinked")]), json!([])))[0].assert(Level::Ok, &[]);
+        let ended = json!([{ "name": "e", "state": "down", "ephemeral": true }]);
+        members(&live(ended, json!([])))[0].assert(Level::Ok, &["ephemeral member e"]);
         let rotated = Live { key: Some(key(2)), ..live(json!([member("a", "down")]), json!([])) };
         members(&rotated)[0].assert(Level::Warning, &["cannot reach a", "missed a rotation", "folkmoot invite"]);
     }
