@@ -9,6 +9,7 @@ pub mod join;
 pub mod keys;
 pub mod locks;
 pub mod nat;
+pub mod operator;
 pub mod partition;
 pub mod replicas;
 pub mod thin;

@@ -11,11 +11,11 @@ use serde_json::Value;
 use crate::harness::{Cluster, Launch, Node, eventually};
 
 /// The flags of a node that other hosts can reach. Such a node creates a cluster key.
-fn open(launch: Launch) -> Launch {
+pub(super) fn open(launch: Launch) -> Launch {
     Launch { listen: launch.listen.replace("127.0.0.1", "0.0.0.0"), join: Vec::new(), ..launch }
 }
 
-async fn invite(node: &Node) -> String {
+pub(super) async fn invite(node: &Node) -> String {
     node.cli(&["invite"]).await.ok().trim().to_owned()
 }
 
@@ -33,7 +33,7 @@ async fn keyed(nodes: usize) -> (Cluster, String) {
 }
 
 /// Restarts a node that has stopped, with these values for `--join`.
-async fn restart(node: &mut Node, join: &[&str]) {
+pub(super) async fn restart(node: &mut Node, join: &[&str]) {
     node.launch.join = join.iter().map(|join| join.to_string()).collect();
     // A restart listens on the first address of the ready line. Keep the open listener.
     node.ready.listen = vec![node.launch.listen.clone()];
