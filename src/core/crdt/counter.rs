@@ -23,13 +23,17 @@
 //! removal leaves copies of the shares, in a cell of their own, and only the growth since then counts. This follows
 //! Weidner and Almeida, "An oblivious observed-reset embeddable replicated counter", 2022. Their messages arrive in
 //! causal order. Ours do not, so the copies stay until no concurrent increment can arrive. The node decides when that
-//! is, and asks [`is_needless`].
+//! is, and asks [`is_needless`] and [`is_awaited`].
+//!
+//! After a removal, a replica's next share starts at 0. An assignment that saw the removed share may arrive at any time,
+//! and must not subtract it from the new one. So each share says where it began: see [`Origin`].
 //!
 //! **Restarts.** Each start of a node is a new replica, and would add a share forever. So a replica can [`take_over`]
 //! the shares of its node's earlier starts. `engine/write/inheritance.rs` decides whose shares are safe to take.
 //!
 //! ```text
-//! share        a `Value::Count`, in the cell of the counter's kind
+//! share        a `Value::Count`, in the cell of the counter's kind. The origin is added to both `up` and `down`
+//! origin       bits: 01 | check 20 | has_inherited 1 | has_fallen 1 | seq 40
 //! assignment   an envelope (see `based`) with the integer `value - sum of the copies` | copy…
 //! removal      the kind `bytes` u8 | copy…, in the cell with the tag `REMOVED_SHARES`
 //! copy         node u64 | writer u64 | version u64 | net i128
@@ -48,7 +52,7 @@ use super::named::named;
 use super::plan::{Plan, Refusal, Writer};
 use super::value::{Value, integer_to_json};
 use super::{based, map};
-use crate::clock::{Dot, ReplicaId, ReplicaTable};
+use crate::clock::{Dot, NodeId, ReplicaId, ReplicaTable};
 
 named! {
     /// The behaviour of a counter at its bound. A `gcounter` has the range of `u64`, and a `pncounter` has the range of
@@ -102,7 +106,7 @@ impl Counter {
         let (state, count) = (state_of(seen, kind, b""), default + count(seen, kind));
         // A gcounter can continue from a negative number. That is not an overflow, so it does not reset the count.
         let overflow = if kind == FieldKind::GCounter && count < 0 { Overflow::Saturate } else { self.overflow };
-        let step = Self { kind, overflow }.step(&state, plan.writer.id(), count - sum(&state.live), by.into());
+        let step = Self { kind, overflow }.step(&state, Origin::of_next(plan.writer), count - sum(&state.live), by.into());
         if default != 0 && !matches!(step, Ok(Step::Restart(_))) {
             // No client can write a count to a register. So readers can tell this default from a real value.
             plan.continue_from(share(default).encode());
@@ -158,8 +162,9 @@ impl Counter {
         }
     }
 
-    /// Applies the overflow policy to an increment. `base` is the part of the count that is not stored in this cell.
-    pub(super) fn step(self, state: &State<'_>, me: ReplicaId, base: i128, by: i128) -> Result<Step, CountError> {
+    /// Applies the overflow policy to an increment. `base` is the part of the count that is not stored in this cell, and
+    /// `next` the origin of a share that begins now.
+    pub(super) fn step(self, state: &State<'_>, next: Origin, base: i128, by: i128) -> Result<Step, CountError> {
         if self.kind == FieldKind::GCounter && by < 0 {
             return Err(CountError::Shrinks(by));
         }
@@ -169,7 +174,7 @@ impl Counter {
         let wanted = sum + by;
         if self.overflow == Overflow::Reset && (beyond(sum) > 0 || beyond(wanted) > 0) {
             let start = if beyond(sum) > 0 { by } else { 0 };
-            return Ok(Step::Restart(state.replace(share(start).encode())));
+            return Ok(Step::Restart(state.replace(next.share(start).encode())));
         }
         let step = match self.overflow {
             _ if beyond(wanted) == 0 || beyond(wanted) < beyond(sum) => by,
@@ -179,7 +184,7 @@ impl Counter {
             _ if by > 0 => (high - sum).max(0),
             _ => (low - sum).min(0),
         };
-        Ok(if step == 0 { Step::Nothing } else { Step::Share(own_share(state, me, step)) })
+        Ok(if step == 0 { Step::Nothing } else { Step::Share(own_share(state, next, step)) })
     }
 
     fn bounds(self) -> (i128, i128) {
@@ -265,34 +270,22 @@ fn share(net: i128) -> Value {
 
 /// Writes this replica's share again, with the same count. This renews the time of the field's last write.
 pub(crate) fn renew(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind) {
-    push_share(plan, seen, kind, own_share(&state_of(seen, kind, b""), plan.writer.id(), 0));
+    push_share(plan, seen, kind, own_share(&state_of(seen, kind, b""), Origin::of_next(plan.writer), 0));
 }
 
-/// Adds `step` to the share of `me`, whatever the bounds.
-fn own_share(state: &State<'_>, me: ReplicaId, step: i128) -> Change {
-    let (mut up, mut down, mut supersedes) = (0i128, 0i128, state.tombstones.to_vec());
-    for entry in state.live.iter().filter(|entry| entry.replica == me) {
-        if let Ok(Value::Count { up: u, down: d }) = Value::decode(entry.value) {
-            up += i128::from(u);
-            down += i128::from(d);
-        }
-        supersedes.push(entry.dot);
-    }
-    if step > 0 {
-        up += step
-    } else {
-        down -= step
-    }
-    let value = match (u64::try_from(up), u64::try_from(down)) {
-        (Ok(up), Ok(down)) => Value::Count { up, down },
-        // `up` or `down` no longer fits into 64 bits, so store only their difference. This is safe because only this
-        // replica writes its share.
-        _ => share(up - down),
+/// Adds `step` to the share of this replica, whatever the bounds. Without a share, it begins one at `next`.
+fn own_share(state: &State<'_>, next: Origin, step: i128) -> Change {
+    let own = state.live.iter().find(|entry| entry.replica == next.replica);
+    let before = own.map_or(0, |own| net(own.value));
+    let value = match own.map_or(Some(next), |own| Origin::of(own.replica, own.value)) {
+        Some(origin) => Origin { has_fallen: origin.has_fallen || step < 0, ..origin }.share(before + step),
+        None => share(before + step),
     };
+    let supersedes = state.tombstones.iter().copied().chain(own.map(|own| own.dot)).collect();
     Change { value: Some(value.encode()), supersedes }
 }
 
-/// After a removal, the share of this replica starts again at 0. Older copies must then no longer count against it.
+/// Version 0.3 does not read origins. It needs an empty copy to see that the share of this replica has begun again.
 fn push_share(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, change: Change) {
     let has_own = |state: &State<'_>| state.live.iter().any(|entry| entry.dot.slot() == plan.writer.me);
     if !cell_of(seen, kind).is_some_and(has_own) {
@@ -310,7 +303,7 @@ fn push_share(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, chan
 /// has the inherited shares that the write replaces already. Returns the number of shares that it took.
 pub(crate) fn take_over(
     op: &mut PlannedOp,
-    document: &dyn Lookup,
+    (document, replica_table, me): (&dyn Lookup, &ReplicaTable, ReplicaId),
     is_inherited: impl Fn(&Dot) -> bool,
     replaced: &mut BTreeSet<Dot>,
 ) -> u64 {
@@ -323,8 +316,12 @@ pub(crate) fn take_over(
     }
     let mut taken = 0;
     for entry in inherited().filter(|entry| replaced.insert(entry.dot)) {
-        if let Some(sum) = entry.value.and_then(|inherited| add_shares(share, inherited)) {
-            *share = sum;
+        let (value, Some(origin)) = (entry.value.unwrap_or_default(), Origin::of(me, share)) else { break };
+        let may_have_fallen = Origin::of(*replica_table.id(entry.dot.slot()), value).is_none_or(|it| it.has_fallen);
+        let origin = Origin { has_inherited: true, has_fallen: origin.has_fallen || may_have_fallen, ..origin };
+        let sum = net(share) + net(value);
+        if sum.abs() < NET_MAX {
+            *share = origin.share(sum).encode();
             op.supersedes.push(entry.dot);
             taken += 1;
         }
@@ -332,20 +329,65 @@ pub(crate) fn take_over(
     taken
 }
 
-/// One share with the counts of both. `None` if it would overflow.
-fn add_shares(a: &[u8], b: &[u8]) -> Option<Vec<u8>> {
-    let (Ok(Value::Count { up, down }), Ok(Value::Count { up: u, down: d })) = (Value::decode(a), Value::decode(b))
-    else {
-        return None;
-    };
-    Some(Value::Count { up: up.checked_add(u)?, down: down.checked_add(d)? }.encode())
-}
 
 /// For the planted bug `CounterSetByDifference`: the increment that gives the same count as the assignment `op`.
-pub(crate) fn by_difference(op: &PlannedOp, seen: &[TypedCell<'_>], me: ReplicaId) -> Option<PlannedOp> {
+pub(crate) fn by_difference(op: &PlannedOp, seen: &[TypedCell<'_>], me: ReplicaId, seq: u64) -> Option<PlannedOp> {
     let wanted = Assignment::decode_envelope(op.value.as_ref()?)?.value;
     let cell = seen.iter().find(|cell| is_counter(cell))?;
-    Some(own_share(&cell.state, me, wanted - count(seen, cell.kind)).at(cell.key.to_vec()))
+    Some(own_share(&cell.state, Origin::new(me, seq), wanted - count(seen, cell.kind)).at(cell.key.to_vec()))
+}
+
+/// For the planted bug `ExpiredMemberIgnored`: writes a share as version 0.3 did.
+pub(crate) fn drop_origin(op: &mut PlannedOp) {
+    op.value.iter_mut().filter(|value| Value::is_count(value)).for_each(|value| *value = share(net(value)).encode());
+}
+
+// Origins
+
+/// Where a share began, and what has happened to it since. A share of an earlier version has no origin.
+///
+/// Only the difference of `up` and `down` counts. So a share carries its origin in both, and every version reads the same
+/// count from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Origin {
+    replica: ReplicaId,
+    /// The replica's earlier shares in this cell have lower seqs.
+    seq: u64,
+    /// True if it has [taken over](take_over) other shares.
+    has_inherited: bool,
+    /// False if its count, and those of the shares that it took over, have only grown.
+    has_fallen: bool,
+}
+
+impl Origin {
+    pub(super) fn new(replica: ReplicaId, seq: u64) -> Self {
+        Self { replica, seq, has_inherited: false, has_fallen: false }
+    }
+
+    /// The origin of a share that this writer begins now.
+    fn of_next(writer: &Writer<'_>) -> Self {
+        Self::new(writer.id(), writer.versioning.next_seq)
+    }
+
+    fn of(replica: ReplicaId, share: &[u8]) -> Option<Self> {
+        let Ok(Value::Count { up, down }) = Value::decode(share) else { return None };
+        let (bits, flag) = (up.min(down), |bit: u32| up.min(down) >> bit & 1 == 1);
+        let origin = Self { replica, seq: bits & Dot::SEQ_MAX, has_inherited: flag(41), has_fallen: flag(40) };
+        (origin.bits() == bits).then_some(origin)
+    }
+
+    /// The check keeps the sums of an earlier version from passing for an origin.
+    fn bits(self) -> u64 {
+        let check = xxh3_64_with_seed(&self.replica.incarnation.0, self.seq) >> 44;
+        1 << 62 | check << 42 | u64::from(self.has_inherited) << 41 | u64::from(self.has_fallen) << 40 | self.seq
+    }
+
+    /// A share with this origin that adds `net` to the count. A count above 2^63 may leave no room for the origin.
+    fn share(self, net: i128) -> Value {
+        let bits = Self { has_fallen: self.has_fallen || net < 0, ..self }.bits();
+        let with_origin = |part: i128| u64::try_from(i128::from(bits) + part.max(0)).ok();
+        with_origin(net).zip(with_origin(-net)).map_or_else(|| share(net), |(up, down)| Value::Count { up, down })
+    }
 }
 
 // Assignments
@@ -394,8 +436,8 @@ impl Assignment {
         let known = newest(removed.iter().chain(&self.seen));
         let growth = |share: &Share| match known.get(&share.writer) {
             Some(copy) if copy.version > share.version => 0,
-            Some(copy) => share.net - copy.net,
-            None => share.net,
+            Some(copy) if share.continues(copy) => share.net - copy.net,
+ _ => share.net,
         };
         self.value + live.iter().map(growth).sum::<i128>() - self.inherited(live, removed)
     }
@@ -403,9 +445,10 @@ impl Assignment {
     /// The sum of the seen shares that are now a part of another share of their node: see [`take_over`].
     fn inherited(&self, live: &[Share], removed: &[Share]) -> i128 {
         let writers: BTreeSet<u64> = live.iter().map(|share| share.writer).collect();
-        let has_node = |shares: &[Share], node| shares.iter().any(|share| share.node == node);
+        let has_heir = |copy: &Share| live.iter().any(|share| share.may_contain(copy));
+        let was_removed = |copy: &Share| removed.iter().any(|share| share.node == copy.node);
         let gone = self.seen.iter().filter(|copy| !writers.contains(&copy.writer));
-        gone.filter(|copy| has_node(live, copy.node) && !has_node(removed, copy.node)).map(|copy| copy.net).sum()
+        gone.filter(|copy| has_heir(copy) && !was_removed(copy)).map(|copy| copy.net).sum()
     }
 }
 
@@ -451,13 +494,36 @@ pub(crate) fn attach_copies<'a>(seen: &mut [TypedCell<'a>], cells: &[CellRef<'a>
 
 /// True if no count depends on this cell with copies. It can be removed once no concurrent increment can arrive.
 pub fn is_needless(document: &dyn Lookup, cell: CellRef<'_>, replica_table: &ReplicaTable) -> bool {
-    let Some(CellKey { field, sub, .. }) = CellKey::decode(cell.key) else { return true };
+    let (shares, assignments) = beside(document, cell, replica_table);
+    are_needless(&read_copies(cell.packed), &shares, &assignments)
+}
+
+/// Members whose writes have not arrived, and may be concurrent with any removal.
+#[derive(Clone, Debug, Default)]
+pub struct AbsentMembers(BTreeSet<u64>);
+
+impl<'a> FromIterator<&'a NodeId> for AbsentMembers {
+    fn from_iter<T: IntoIterator<Item = &'a NodeId>>(nodes: T) -> Self {
+        Self(nodes.into_iter().map(|node| xxh3_64(&node.0)).collect())
+    }
+}
+
+/// True if a count could depend on this cell with copies once an absent member returns. The member may have added to a
+/// share that was removed, or have assigned a value when it knew an earlier count of a share that is still there.
+pub fn is_awaited(document: &dyn Lookup, cell: CellRef<'_>, table: &ReplicaTable, absent: &AbsentMembers) -> bool {
+    let (shares, _) = beside(document, cell, table);
+    let is_live = |copy: &Share| shares.iter().any(|share| share.writer == copy.writer);
+    !absent.0.is_empty() && read_copies(cell.packed).iter().any(|copy| absent.0.contains(&copy.node) || is_live(copy))
+}
+
+/// The shares and the assignments of the counter to which this cell with copies belongs.
+fn beside(document: &dyn Lookup, cell: CellRef<'_>, replica_table: &ReplicaTable) -> (Vec<Share>, Vec<Assignment>) {
+    let Some(CellKey { field, sub, .. }) = CellKey::decode(cell.key) else { return Default::default() };
     let key = sub.get(1..).map(String::from_utf8_lossy);
     let live = |kind| State::at(document, &map::register_cell(field, kind, key.as_deref()), replica_table).live;
     let shares = [FieldKind::GCounter, FieldKind::PnCounter]
         .map(|kind| live(kind).iter().map(|entry| Share::of(kind, entry)).collect::<Vec<_>>());
-    let assignments: Vec<_> = live(FieldKind::Contested).iter().filter_map(|it| Assignment::decode(it.value)).collect();
-    are_needless(&read_copies(cell.packed), &shares.concat(), &assignments)
+    (shares.concat(), live(FieldKind::Contested).iter().filter_map(|it| Assignment::decode(it.value)).collect())
 }
 
 /// True if no count depends on the copies in `removed`, now or after further increments.
@@ -518,17 +584,31 @@ struct Share {
     writer: u64,
     /// Orders the shares of one writer: `2 * seq + 1`.
     version: u64,
-    net: i128,
+ net: i128,
+ /// `None` in a stored copy.
+ origin: Option<Origin>,
 }
 
 impl Share {
     fn new(kind: FieldKind, replica: ReplicaId, version: u64, net: i128) -> Self {
         let writer = xxh3_64_with_seed(&replica.to_bytes(), kind.tag().into());
-        Self { node: xxh3_64(&replica.node.0), writer, version, net }
-    }
+        Self { node: xxh3_64(&replica.node.0), writer, version, net, origin: None }
+ }
 
     fn of(kind: FieldKind, entry: &Live<'_>) -> Self {
-        Self::new(kind, entry.replica, 2 * entry.dot.seq() + 1, net(entry.value))
+        let share = Self::new(kind, entry.replica, 2 * entry.dot.seq() + 1, net(entry.value));
+        Self { origin: Origin::of(entry.replica, entry.value), ..share }
+    }
+
+    /// False if the copy, which has the same writer, is of a share that was removed before this one began.
+    fn continues(&self, copy: &Self) -> bool {
+        self.origin.is_none_or(|origin| 2 * origin.seq <= copy.version)
+    }
+
+    /// False if this share cannot have taken over the share of the copy.
+    fn may_contain(&self, copy: &Self) -> bool {
+        let may_be_heir = |origin: Origin| origin.has_inherited && (origin.has_fallen || self.net >= copy.net);
+        self.node == copy.node && self.origin.is_none_or(may_be_heir)
     }
 
     /// The share with which a writer starts.
@@ -570,7 +650,7 @@ fn decode_shares(bytes: &[u8]) -> Option<Vec<Share>> {
         let word = |n: usize| Some(u64::from_le_bytes(*bytes[8 * n..].first_chunk()?));
         // A share has at most 64 bits. So no sum of copies overflows.
         let net = Some(i128::from_le_bytes(*bytes.last_chunk()?)).filter(|net| net.unsigned_abs() >> 64 == 0)?;
-        Some(Share { node: word(0)?, writer: word(1)?, version: word(2)?, net })
+        Some(Share { node: word(0)?, writer: word(1)?, version: word(2)?, net, origin: None })
     };
     shares.iter().map(decode).collect()
 }

@@ -251,7 +251,7 @@ fn plan_count(node: &Node, me: u32, wish: Wish, counter: Counter, by: i128) -> V
     if wish.remove {
         return one(state.remove());
     }
-    match counter.step(&state, replica(me), 0, by) {
+    match counter.step(&state, super::counter::Origin::new(replica(me), 1), 0, by) {
         Ok(Step::Share(change) | Step::Restart(change)) => one(Some(change)),
         Ok(Step::Nothing) | Err(_) => Vec::new(),
     }
@@ -291,7 +291,7 @@ fn plan_map(node: &Node, me: u32, wish: Wish) -> Vec<(Sub, Change)> {
     let state = node.state(&sub);
     let change = match (wish.remove, kind) {
         (true, _) => state.remove(),
-        (_, FieldKind::PnCounter) => match BOTH_WAYS.step(&state, replica(me), 0, i128::from(wish.n) + 1) {
+        (_, FieldKind::PnCounter) => match BOTH_WAYS.step(&state, super::counter::Origin::new(replica(me), 1), 0, i128::from(wish.n) + 1) {
             Ok(Step::Share(change)) => Some(change),
             _ => None,
         },

@@ -43,7 +43,7 @@ impl Hooks {
 
     /// Lowers the feature level of a replica, so that it treats the gate as an older version does. This hook also works
     /// in a release build.
-    pub(super) fn with_levels_behind(self, levels_behind: u64) -> Self {
+    pub fn with_levels_behind(self, levels_behind: u64) -> Self {
         Self { levels_behind, ..self }
     }
 
@@ -228,6 +228,9 @@ mutants! {
     ExpiredByMinority, "expired-by-minority", "a voter without a quorum lets members expire";
     ManualTakenOver, "manual-taken-over", "a standby takes a VM with manual failover from its host";
     AutoAtOnce, "auto-at-once", "a VM gets automatic failover before its supervisor knows of it";
+    ExpiredMemberIgnored, "expired-member-ignored", "a counter forgets its removed increments although an expired member may return";
+    ReturningHostForgotten, "returning-host-forgotten", "the drain and the capacity of an ephemeral host end with its expiry";
+    RenewalLost, "renewal-lost", "an expired document is freed although a member that is away may renew it";
     DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";
     LeaseGuessed, "lease-guessed", "a member that does not vote says that every lease is held";
     ManualMovesAfterCrash, "manual-moves-after-crash", "any standby gets a VM with manual failover after a crash";

@@ -30,6 +30,8 @@ pub const TOKEN_REPLICAS_MAX: usize = 350;
 /// must fit into the queue of a link. Existing members go on until all slots are taken.
 pub const JOIN_REPLICAS_MAX: usize = 1 << 20;
 
+const HOUR_MS: u64 = 3_600_000;
+
 /// The bounds of a replica's memory, and its timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -94,6 +96,15 @@ pub struct Limits {
     /// Clean-ups stop waiting for a member that has lacked ops for this long, in ms. The member loses nothing, but its
     /// next catch-up compares the whole state. The default is longer than a reboot.
     pub away_ms: u64,
+    /// Clean-ups stop waiting for an ephemeral member this long after its expiry, in ms. Until then, it returns with its
+    /// drain, its capacity and exact counts. The default is a day, which outlasts most outages of a network.
+    pub forget_ms: u64,
+    /// The time for which an edit that has lost against a deletion is kept, in ms. The default is a week, so that a
+    /// person can see its conflict.
+    pub leftovers_ms: u64,
+    /// The time for which the document of a departed member stays whole, and a silent automatic worker stays drained, in
+    /// ms. The default is 30 days, which outlasts a long repair.
+    pub departed_ms: u64,
     /// A new link sends a clock with up to this many rows whole, at about 50 bytes for each row. For a larger clock, it
     /// first spends one and a half round trips to find the rows that the peer knows.
     pub whole_clock_rows: usize,
@@ -162,7 +173,10 @@ impl Default for Limits {
             group_members: 28,
             self_check_ms: 30_000,
             collect_ms: 5_000,
-            away_ms: 3_600_000,
+            away_ms: HOUR_MS,
+ forget_ms: 24 * HOUR_MS,
+ leftovers_ms: 7 * 24 * HOUR_MS,
+ departed_ms: 30 * 24 * HOUR_MS,
             whole_clock_rows: 16,
             peers: 4096,
             token_replicas: TOKEN_REPLICAS_MAX,

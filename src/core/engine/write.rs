@@ -228,7 +228,7 @@ impl Basis<'_> {
     /// For the planted bug `CounterSetByDifference`: the increment that replaces an assignment in the write `n`.
     fn by_difference(&self, n: usize, op: &PlannedOp) -> Option<PlannedOp> {
         let seen = reading::cells((self.target)(n).0?, CellKey::decode(&op.key)?.field, self.replica_table);
-        counter::by_difference(op, &seen, *self.replica_table.id(self.me))
+        counter::by_difference(op, &seen, *self.replica_table.id(self.me), self.next_seq)
     }
 }
 
@@ -311,7 +311,10 @@ impl LocalWrites {
         if planted(Mutant::CounterSetByDifference) {
             ops = ops.into_iter().map(|(n, op)| (n, basis.by_difference(n, &op).unwrap_or(op))).collect();
         }
-        if (planted(Mutant::PutRevivesTask) || planted(Mutant::PutLeavesHalf))
+        if planted(Mutant::ExpiredMemberIgnored) {
+ ops.iter_mut().for_each(|(_, op)| counter::drop_origin(op));
+ }
+ if (planted(Mutant::PutRevivesTask) || planted(Mutant::PutLeavesHalf))
             && matches!(writes, [(_, Write::Put(_))])
             && ops.iter().all(|(_, op)| op.key != EXISTENCE_KEY)
         {

@@ -16,8 +16,6 @@ pub const HOSTNAME: &str = "hostname";
 pub const AUTOMATIC_MAX: usize = 5_000;
 /// A silent worker stays for this many times the time to live of its heartbeat: by default, for 10 minutes.
 const KEPT_TTLS: u64 = 40;
-/// A drained worker stays for 30 days, so that it is still drained after a long repair.
-const DRAINED_KEPT_MS: u64 = 30 * 86_400_000;
 
 /// A request that shows that a worker is alive.
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +66,7 @@ pub fn is_abandoned(replica: &Replica, name: &str, document: &Document, uptime_m
         && replica.documents().show(name, document).is_some_and(|view| {
             let worker = worker_of(name, &view.fields, false);
             // The removal ends the drain, so no wall clock may cause it.
-            let is_drain_over = || silent_ms(Now { wall_ms: 0, ..now }) > Some(DRAINED_KEPT_MS);
+            let is_drain_over = || silent_ms(Now { wall_ms: 0, ..now }) > Some(replica.config().limits.departed_ms);
             worker.automatic && (worker.status != Status::Draining || is_drain_over())
         })
 }

@@ -6,7 +6,7 @@ fn check(kind: FieldKind, overflow: Overflow, others: i128, by: i128) -> Result<
     let value = share(others).encode();
     let (me, theirs) = (entry(1, 1, 1, b"").replica, entry(2, 1, 1, &value));
     let state = State { live: [theirs].into_iter().collect(), ..State::default() };
-    Ok(match counter.step(&state, me, 0, by)? {
+    Ok(match counter.step(&state, Origin::new(me, 1), 0, by)? {
         Step::Nothing => None,
         Step::Share(change) => {
             assert!(change.supersedes.is_empty(), "a share of another replica was superseded");
@@ -47,7 +47,7 @@ fn a_share_stores_only_the_difference_if_it_would_overflow() {
     let value = Value::Count { up: u64::MAX, down: u64::MAX - 3 }.encode();
     let mine = entry(1, 4, 1, &value);
     let state = State { live: [mine].into_iter().collect(), ..State::default() };
-    let change = own_share(&state, mine.replica, 5);
+    let change = own_share(&state, Origin::new(mine.replica, 5), 5);
     assert_eq!(net(&change.value.unwrap()), 8);
     assert_eq!(change.supersedes, [mine.dot]);
 }
@@ -67,6 +67,34 @@ fn a_share_that_a_later_start_takes_over_does_not_count_as_growth() {
     assert_eq!(reset.count(&[copy(2, 2, 107)], &[]), 2);
     // Here the first share is gone because it was removed.
     assert_eq!(reset.count(&[copy(2, 2, 7)], &reset.seen), 2);
+}
+
+/// Like [`copy`], for a share that began at the seq `began`.
+fn begun(start: u8, began: u64, net: i128, has_inherited: bool) -> Share {
+    let mut entry = entry(1, began + 1, 1, b"");
+    entry.replica.incarnation.0[0] = start;
+    let value = Origin { has_inherited, ..Origin::new(entry.replica, began) }.share(net).encode();
+    Share::of(FieldKind::PnCounter, &Live { value: &value, ..entry })
+}
+
+#[test]
+fn without_the_copies_of_a_removal_an_assignment_subtracts_no_share_that_began_again() {
+    let reset = Assignment { value: 0, seen: vec![copy(1, 5, 100)] };
+    for added in [1, 100, 150, -7] {
+        assert_eq!(reset.count(&[begun(1, 5, 100 + added, false)], &[]), added, "the share that the reset saw");
+        assert_eq!(reset.count(&[begun(1, 6, added, false)], &[]), added, "a later share of the same start");
+        assert_eq!(reset.count(&[begun(2, 1, added, false)], &[]), added, "the share of a later start");
+        assert_eq!(reset.count(&[begun(2, 1, 100 + added.abs(), true)], &[]), added.abs(), "the share of its heir");
+    }
+    assert_eq!(reset.count(&[begun(3, 1, 4, true)], &[]), 4, "the heir of a later share");
+}
+
+#[test]
+fn a_share_of_an_earlier_version_has_no_origin() {
+    let replica = entry(1, 1, 1, b"").replica;
+    for (up, down) in [(0, 0), (9, 4), (1 << 62, 1 << 62), (u64::MAX, (1 << 62) + 5)] {
+        assert_eq!(Origin::of(replica, &Value::Count { up, down }.encode()), None);
+    }
 }
 
 #[test]

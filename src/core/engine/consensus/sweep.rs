@@ -53,6 +53,9 @@ const ANSWER_US: u64 = 1_000_000;
 /// The longest pause between two passes, in µs. This is also the maximum age of an epoch if a voter has more than
 /// `registers_max / 2` registers.
 const PAUSE_US_MAX: u64 = 120_000_000;
+/// An epoch that has used registers ends at this age, in µs.
+const EPOCH_US_MAX: u64 = 3_600_000_000;
+
 /// The longest pause between two passes if a voter has more than `registers_max / 2` registers, in µs.
 const CROWDED_PAUSE_US_MAX: u64 = 2 * PASS_US;
 
@@ -141,7 +144,9 @@ impl Consensus {
             return;
         }
         // Registers that were used in this epoch cannot be freed. If there are many of them, begin a new epoch.
-        let is_old = self.is_crowded(cx) && cx.now.mono_us >= self.sweep.epoch_us + PAUSE_US_MAX;
+        // A few get one after a long time, or the registers of the last burst would stay for ever.
+        let age_us = cx.now.mono_us.saturating_sub(self.sweep.epoch_us);
+        let is_old = self.is_crowded(cx) && age_us >= PAUSE_US_MAX || self.sweep.used > 0 && age_us >= EPOCH_US_MAX;
         let is_filling = self.is_crowded(cx) && self.sweep.used > len / 4;
         if self.sweep.kept.is_some_and(|kept| is_old || is_filling || len > most + 2 * kept) {
             let change = VotersChange::Epoch { from: voters.clone(), round: self.round.max(self.sweep.round) };

@@ -1,4 +1,4 @@
-//! Reduces the document of a member 30 days after it has left.
+//! Reduces the document of a member that has left, after [`Limits::departed_ms`](crate::engine::Limits::departed_ms).
 //!
 //! The document keeps the name, the status, the signed head of the audit, the record of the gate and the decision about
 //! an eviction. It is never deleted: a node that returns with an old disk would then not learn that it has left.
@@ -11,8 +11,6 @@ use crate::clock::NodeId;
 use crate::document::{Address, Document, Edit, Write};
 use crate::engine::Now;
 
-/// The time for which the document of a departed member stays whole, in ms.
-pub const WHOLE_MS: u64 = 30 * 24 * 3_600_000;
 /// The fields that only a running member needs. It writes them again if it returns.
 const DROPPED: [&str; 9] =
     [ABSENT_MS, "acceptor", "addresses", "api", EXPIRE_AFTER_MS, gate::LEVEL, "region", "replica", "software"];
@@ -45,7 +43,8 @@ impl Departures {
 impl<'a> MembershipView<'a> {
     /// The members whose documents this node must reduce now. It must know whether they have returned.
     pub(in crate::engine) fn departures_due(&self, now: Now) -> Option<Vec<NodeId>> {
-        let old = self.membership.members.departures.by_time.iter().take_while(|(ms, _)| ms + WHOLE_MS <= now.wall_ms);
+        let is_old = |(ms, _): &&(u64, NodeId)| ms + self.config.limits.departed_ms <= now.wall_ms;
+ let old = self.membership.members.departures.by_time.iter().take_while(is_old);
         let gone = old.map(|(_, node)| *node).filter(|node| self.peers.get(node).is_none());
         let due = Vec::from_iter(gone.take(REDUCED_AT_ONCE));
         let may_write = || self.is_member() && self.leads() && self.has_quorum() && self.is_up_to_date(now);

@@ -25,7 +25,9 @@ pub(super) const ABSENT_MS: &str = "absent_ms";
 /// The field with [`Expiry::after_ms`], unless that is the default.
 pub(super) const EXPIRE_AFTER_MS: &str = "expire_after_ms";
 const EPHEMERAL: &str = "ephemeral";
-const DEPARTURE: &str = "departure";
+
+/// The field with [`Member::departure`].
+pub const DEPARTURE: &str = "departure";
 
 /// The way in which a member has left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -139,6 +141,11 @@ impl Members {
     /// True if the member has expired, and has not returned.
     pub fn has_expired(&self, node: &NodeId) -> bool {
         self.expired.contains_key(node)
+    }
+
+    /// The members that have expired, and have not returned.
+    pub fn expired(&self) -> impl Iterator<Item = &NodeId> {
+        self.expired.keys()
     }
 
     /// True if the node is or was an ephemeral member.
@@ -317,7 +324,7 @@ impl Membership {
 }
 
 /// The name of a member's document.
-pub(in crate::engine) fn name(node: NodeId) -> String {
+pub fn name(node: NodeId) -> String {
     format!("{COLLECTION}/{node}")
 }
 

@@ -66,7 +66,7 @@ impl<'a> MembershipView<'a> {
     }
 
     /// True if any voter counts the member as away.
-    pub(super) fn is_away(&self, node: &NodeId) -> bool {
+    pub fn is_away(&self, node: &NodeId) -> bool {
         let Overviews { own, received, .. } = &self.membership.overviews;
         own.away.contains(node) || received.values().any(|overview| overview.away.contains(node))
     }

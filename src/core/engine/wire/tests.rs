@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use crate::clock::{Incarnation, NodeId, ReplicaId};
-use crate::engine::members::departed::WHOLE_MS;
+
 use crate::engine::message::PROTOCOL;
 use crate::engine::test_cluster::{TestCluster, load};
 use crate::engine::{Input, Limits, LinkId};
@@ -91,7 +91,7 @@ fn a_departed_member_keeps_only_its_name_and_status_after_a_month() {
     let name = format!("members/{}", NodeId([77; 32]));
     let whole = json!({ "name": "gone", "status": "left", "api": "http://gone", "software": "old" });
     world.put(0, &name, whole.clone());
-    world.now.wall_ms += WHOLE_MS - 10_000;
+    world.now.wall_ms += crate::engine::Limits::default().departed_ms - 10_000;
     world.settle();
     assert_eq!(world.get(1, &name), whole);
     world.settle();

@@ -160,7 +160,8 @@ impl Inheritance {
         // Only the last op on a cell may take them, because the plans of later ops would not know of it.
         for (address, op) in planned.iter_mut().rev().filter(|(_, op)| is_share(op)) {
             let Some(document) = cx.state.document(address.as_str()) else { continue };
-            cx.out.statistics.shares_inherited += counter::take_over(op, document, is_inherited, &mut replaced);
+            let place = (document as _, cx.state.replica_table(), cx.own.id);
+ cx.out.statistics.shares_inherited += counter::take_over(op, place, is_inherited, &mut replaced);
         }
         Ok(())
     }
