@@ -143,18 +143,16 @@ fn writes_of(action: &Action, replica: &Replica) -> Result<Vec<(Address, Write)>
     action.changes.iter().map(|change| Ok((address.clone(), write(change.clone())?))).collect()
 }
 
-/// Sets the limits of the workers, and does the periodic work on their rights, as a real node does.
-async fn maintain_workers(host: SimHost, workers: BTreeMap<String, Amounts>) {
+/// Sets the limits of the workers. The next round repeats what fails.
+async fn limit_workers(host: SimHost, mut workers: BTreeMap<String, Amounts>) {
     let capacities = Capacities::on(host.clone());
-    loop {
+    while !workers.is_empty() {
         for (worker, limits) in &workers {
-            // The next round repeats what fails.
-            match capacities.read(worker) {
-                Ok(read) if read.escrow.limits.is_nothing() => _ = capacities.limit(worker, limits).await,
-                Ok(read) => _ = capacities.maintain(&read).await,
-                Err(_) => {}
+            if capacities.read(worker).is_ok_and(|read| read.escrow.limits.is_nothing()) {
+                _ = capacities.limit(worker, limits).await;
             }
         }
+        workers.retain(|worker, _| !capacities.read(worker).is_ok_and(|read| !read.escrow.limits.is_nothing()));
         host.sleep(Duration::from_millis(250)).await;
     }
 }
@@ -182,8 +180,7 @@ impl Acting {
     pub(super) fn on_start(world: &mut World, host: usize) {
         let workers = world.plan.scenario.capacity.clone();
         if !workers.is_empty() {
-            let documents = workers.keys().map(|worker| capacity_name(worker)).collect();
-            world.begin_flow(host, None, documents, |sim_host| maintain_workers(sim_host, workers));
+            world.begin_flow(host, None, |sim_host| limit_workers(sim_host, workers));
         }
     }
 
@@ -215,7 +212,7 @@ impl Acting {
         let Some(lock) = lock else { return self.actor_decides(world, copy, None) };
         let kept = kept.filter(|(generation, _)| *generation == world.hosts[host].generation).map(|(_, token)| token);
         let holder = format!("{holder} on {}", node_name(host));
-        world.begin_flow(host, Some(subject), Vec::new(), |sim_host| async move {
+        world.begin_flow(host, Some(subject), |sim_host| async move {
             // A later answer would leave too little of the lease.
             let timeout = sim_host.sleep(Duration::from_millis(lock.lease.0 / 2));
             let taken = match either(take_lock(&sim_host, &lock, holder, kept), timeout).await {
@@ -252,17 +249,16 @@ impl Acting {
             Ok(action) => action,
             Err(cause) => return self.actor_fails(world, copy, &cause),
         };
-        let mut documents = Vec::from_iter(action.as_ref().map(|action| action.document.clone()));
+
         for worker in action.iter().flat_map(|it| it.reserve.iter().map(|(worker, _)| worker).chain(&it.release)) {
             if let Err(cause) = world.plan.scenario.check_worker(worker) {
                 return self.actor_fails(world, copy, &cause);
             }
-            documents.push(capacity_name(worker));
         }
         if action.is_none() && is_main {
             self.actor_is_stopped(world, copy, "its condition was false".into());
         }
-        world.begin_flow(host, Some(format!("{SUBJECT}{copy}")), documents, |sim_host| async move {
+        world.begin_flow(host, Some(format!("{SUBJECT}{copy}")), |sim_host| async move {
             if let Some(action) = action {
                 perform(&sim_host, copy, action, is_main).await;
             }

@@ -10,7 +10,7 @@ use folkmoot_core::clock::{Dot, Millis};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::batch::{Dots, OpRef};
 use folkmoot_core::document::plan::Write;
-use folkmoot_core::engine::members::departed::WHOLE_MS;
+
 use folkmoot_core::engine::state::State;
 use folkmoot_core::engine::{Awaited, Loaded, Now, Replica};
 use serde::{Deserialize, Serialize};
@@ -109,7 +109,7 @@ impl Driver {
         let world = &mut self.world;
         let node = if is_replaced { world.node_id(&name) } else { world.hosts[host].node };
         let (config, mut now) = (world.config(host, &Loaded::default()), world.now(host));
-        now.wall_ms -= 2 * WHOLE_MS;
+        now.wall_ms -= 2 * world.limits.departed_ms;
         let mut replica = Replica::new(config, Arc::new(SimKeys(node)), Loaded::default(), now);
         if is_replaced {
             self.programs.evictions.history.leaves(node);

@@ -18,7 +18,7 @@ use super::plain::plain;
 use super::probe::Probe;
 use super::rng::Rng;
 use super::trace::What;
-use super::workload::Kind;
+
 use super::world::World;
 
 const TOOLS: [&str; 2] = ["search", "fetch"];
@@ -26,7 +26,6 @@ const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 const TAGS: [&str; 2] = ["red", "blue"];
 /// The clients use more keys than a cache can hold.
 const LIMITS: CacheLimits = CacheLimits { entries: 3, bytes: 1 << 20, ttl: Duration::from_secs(1) };
-const MAINTAIN_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub struct Caches {
@@ -95,41 +94,36 @@ impl Caches {
     }
 
     /// Gives a new process an empty cache.
-    pub(super) fn on_start(&mut self, world: &mut World, host: usize) {
-        let workload = &world.plan.scenario.workload;
-        if workload.mix.contains_key(&Kind::Cache) {
-            let until = Duration::from_micros(world.hosts[host].clock.now(workload.until.us()).mono_us);
-            let memory = Arc::new(CacheMemory::new(LIMITS));
-            self.memories.insert(host, memory.clone());
-            world.begin_flow(host, None, copies(), move |sim_host| maintain(Cache::on(sim_host, memory), until));
-        }
+    pub(super) fn on_start(&mut self, host: usize) -> Arc<CacheMemory> {
+        self.memories.insert(host, Arc::new(CacheMemory::new(LIMITS)));
+        self.memories[&host].clone()
+    }
+
+    /// The cache of a host's process.
+    pub(super) fn at(&self, sim_host: &SimHost) -> Cache<SimHost> {
+        Cache::on(sim_host.clone(), self.memories[&sim_host.index()].clone())
     }
 
     /// A client calls a tool through the cache, or invalidates entries.
     pub(super) fn act(&mut self, world: &mut World, home: usize) {
         let (Some(memory), Some(key)) = (self.memories.get(&home).cloned(), self.key()) else { return };
         let cache = move |sim_host| Cache::on(sim_host, memory);
+        world.probes.reached(Probe::CacheAsked);
         match self.rng.below(20) {
             0 => {
                 let invalidation = self.invalidation(key);
-                let documents = vec![invalidation.document()];
-                world.begin_flow(home, None, documents, |sim_host| invalidate(cache(sim_host), invalidation));
+
+                world.begin_flow(home, None, |sim_host| invalidate(cache(sim_host), invalidation));
             }
             way => {
-                let (documents, call) = (vec![key.document()], self.call(key));
+                let call = self.call(key);
                 match way {
-                    1..12 => world.begin_flow(home, None, documents, |sim_host| look_up(cache(sim_host), call)),
-                    _ => world.begin_flow(home, None, documents, |sim_host| get_or_compute(cache(sim_host), call)),
+                    1..12 => world.begin_flow(home, None, |sim_host| look_up(cache(sim_host), call)),
+                    _ => world.begin_flow(home, None, |sim_host| get_or_compute(cache(sim_host), call)),
                 }
             }
         }
     }
-}
-
-/// The documents of all copies.
-fn copies() -> Vec<String> {
-    let keys = TOOLS.into_iter().flat_map(|tool| KEYS.map(|text| Key::new(tool, text)));
-    keys.flatten().map(|key| key.document()).collect()
 }
 
 /// Lets the oracle check an event. It gets the process, the writes that the process has, and the time in ms.
@@ -181,6 +175,7 @@ fn returned(host: &SimHost, key: Key, value: Option<u64>) {
 
 /// A client of the HTTP API looks a key up, and fills it under a short lease.
 async fn look_up(cache: Cache<SimHost>, call: Call) {
+    check_statistics(&cache);
     let host = &cache.host;
     match cache.lookup(&call.key, call.lease, Duration::from_secs(1)).await {
         Lookup::Hit(hit) => returned(host, call.key, hit.json.parse().ok()),
@@ -222,20 +217,12 @@ async fn invalidate(cache: Cache<SimHost>, invalidation: Invalidation) {
     }
 }
 
-/// Does the periodic work of a cache, as the real node does. It stops at `until`, so that the nodes can agree.
-async fn maintain(cache: Cache<SimHost>, until: Duration) {
-    let (host, index) = (&cache.host, cache.host.index());
-    while host.clock() < until {
-        let before = host.look(Replica::own_seq);
-        let _ = cache.remove_expired(MAINTAIN_EVERY * index as u32);
-        let (statistics, has_deleted) = (cache.statistics(), host.look(Replica::own_seq) > before);
-        host.report(move |_, world| {
-            world.probes.reached_if(Probe::CacheCopyDeleted, has_deleted);
-            world.probes.reached_if(Probe::CacheCopyRead, statistics.hits_from_copies > 0);
-            world.probes.reached_if(Probe::CacheWaited, statistics.hits_after_wait > 0);
-            world.probes.reached_if(Probe::CacheEvicted, statistics.evicted > 0);
-            world.record_verdict(index, check_bounds(&statistics));
-        });
-        host.sleep(MAINTAIN_EVERY).await;
-    }
+fn check_statistics(cache: &Cache<SimHost>) {
+    let (statistics, index) = (cache.statistics(), cache.host.index());
+    cache.host.report(move |_, world| {
+        world.probes.reached_if(Probe::CacheCopyRead, statistics.hits_from_copies > 0);
+        world.probes.reached_if(Probe::CacheWaited, statistics.hits_after_wait > 0);
+        world.probes.reached_if(Probe::CacheEvicted, statistics.evicted > 0);
+        world.record_verdict(index, check_bounds(&statistics));
+    });
 }

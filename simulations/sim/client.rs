@@ -8,13 +8,14 @@ use super::conflict_actions::ConflictActions;
 use super::driver::Driver;
 use super::evidence::describe;
 use super::flows::SimHost;
-use super::host::{Host, Lent, Waiting};
+use super::host::{Host, Waiting};
+use super::knowledge;
 use super::laws::Laws;
 use super::messages::Messages;
 use super::metrics::Metrics;
 use super::oracle::counter::CounterIncrements;
 use super::oracle::durability::DiskEpoch;
-use super::oracle::ledger::{GlobalDot, copies};
+use super::oracle::ledger::GlobalDot;
 use super::oracle::session::Session;
 use super::oracle::{Verdict, wrong};
 use super::probe::Probe;
@@ -76,6 +77,10 @@ impl Clients {
             return;
         }
         let Some(mut transaction) = transaction else { return };
+        let cluster = &world.plan.scenario.cluster;
+        world.probes.reached_if(Probe::ClientAtNonVoter, cluster.non_voting.contains(&home));
+        world.probes.reached_if(Probe::ClientAtEphemeral, cluster.ephemeral.contains(&home));
+        world.probes.reached_if(Probe::ClientAtPreviousLevel, world.hosts[home].is_behind);
         if let Some(kind) = transaction.asks {
             self.act_as(driver, kind, home, client, &mut transaction);
         }
@@ -106,6 +111,10 @@ impl Clients {
             Kind::Message => self.messages.act(driver, home, client, transaction.durability),
             Kind::Model => self.laws.act(driver, home, client, transaction.durability),
             Kind::Repeat => self.repeats.act(driver, home, client),
+            Kind::Ttl => programs.retention.renew(world, home, transaction),
+            Kind::Key => programs.retention.use_key(world, home, transaction),
+            Kind::Worker => programs.retention.change_worker(world, home, transaction),
+            Kind::Knowledge => knowledge::act(world, home, transaction),
             Kind::Service => programs.services.act(world, home, transaction),
             Kind::Instance => programs.instances.act(world, home, transaction),
             Kind::Vm => {
@@ -240,6 +249,11 @@ impl World {
         self.hosts[host].copy_of.is_some() || self.hosts.iter().any(|other| other.copy_of == Some(host))
     }
 
+    /// The time of a write for the measurements, which leave out the writes before the workload: those get 0.
+    pub(super) fn measured_us(&self) -> u64 {
+        if self.now_us < self.plan.scenario.workload.from.us() { 0 } else { self.now_us }
+    }
+
     pub(super) fn disk_epoch(&self, host: usize) -> DiskEpoch {
         (host, self.hosts[host].disk.epoch)
     }
@@ -274,6 +288,7 @@ impl Driver {
         };
         let Some(seq) = seq else { return false };
         world.statistics.writes += 1;
+        world.probes.reached(Probe::Written);
         for (address, write) in &transaction.writes {
             world.record_write(home, address.to_string(), describe(write));
         }
@@ -295,29 +310,21 @@ impl Driver {
         true
     }
 
-    /// Runs code that writes at a node, and records the writes.
+    /// Runs code that writes to these documents at a node, and records the writes.
     pub(super) fn locally(&mut self, host: usize, documents: &[String], act: impl FnOnce(&mut Replica, Now)) {
-        self.lend(host, documents, |replica, now| act(replica, now));
+        self.lend(host, None, |sim_host| sim_host.step(documents.to_vec(), act));
     }
 
-    /// Like `locally`, for a workflow. The workflow borrows the replica while `act` runs.
-    pub(super) fn lend(&mut self, host: usize, documents: &[String], act: impl FnOnce(&mut Lent, Now)) {
+    /// Checks a node that may have written since its seq was `from`, and carries out its outputs.
+    pub(super) fn after_writes(&mut self, host: usize, from: u64, documents: &[String]) {
         let world = &mut self.world;
-        let now = world.now(host);
         let Some(process) = &mut world.hosts[host].process else { return };
-        let (before, from) = (copies(&process.replica, documents), process.replica.own_seq());
-        act(&mut process.replica, now);
-        let at_us = if world.now_us < world.plan.scenario.workload.from.us() { 0 } else { world.now_us };
-        let mut verdict = world.ledger.record(&process.replica, from, &before, at_us);
-        if verdict.is_ok() {
-            verdict = process.shadow.check(&process.replica, &mut world.ledger);
-            // Do not count the node's own writes as deliveries from other nodes.
-            process.shadow.take_arrived();
-        }
-        let me = world.ledger.number(&process.replica.id());
-        let digest = world.ledger.digest_from(me, from);
-        world.trace.step(world.now_us, host, What::Write, digest);
-        if world.hosts[host].replica().is_some_and(|replica| replica.own_seq() > from) {
+        let verdict = process.shadow.check(&process.replica, &mut world.ledger);
+        // Do not count the node's own writes as deliveries from other nodes.
+        process.shadow.take_arrived();
+        let (me, has_written) = (world.ledger.number(&process.replica.id()), process.replica.own_seq() > from);
+        world.trace.step(world.now_us, host, What::Write, world.ledger.digest_from(me, from));
+        if has_written {
             world.note(host, None, What::Write, || documents.join(", "));
         }
         world.record_verdict(host, verdict);

@@ -4,14 +4,18 @@ use std::collections::BTreeSet;
 
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::document::Address;
+use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::plan::{Edit, Write};
 use serde_json::Value as Json;
 
+use super::laws;
 use super::oracle::wrong;
 use super::probe::Probe;
 use super::workload::ConflictAction;
 use super::world::World;
 
+/// Other oracles must know each write to these collections.
+const LEFT_ALONE: [&str; 4] = [laws::COLLECTION, "vms", "workers", "disputes"];
 /// Maximum number of resolved conflicts that can be reopened.
 const RESOLVED_MAX: usize = 16;
 
@@ -37,8 +41,9 @@ impl ConflictActions {
             ConflictAction::Reopen => self.resolved.pop()?,
             ConflictAction::Settle => {
                 let replica = world.hosts[home].replica()?;
-                let with_values = |conflict: &&Conflict| !conflict.siblings.is_empty();
-                let open: Vec<Conflict> = replica.conflicts().within().filter(with_values).cloned().collect();
+                let is_free =
+                    |it: &&Conflict| !it.siblings.is_empty() && !LEFT_ALONE.contains(&collection_of(&it.document));
+                let open: Vec<Conflict> = replica.conflicts().within().filter(is_free).cloned().collect();
                 world.rng.pick(&open)?.clone()
             }
         };

@@ -10,10 +10,14 @@ use folkmoot_core::engine::{Input, Output};
 
 use super::client::Sessions;
 use super::expectations::Expectations;
+use super::flows::SimHost;
 use super::oracle::bounds;
 use super::probe::Probe;
 use super::programs::Programs;
 use super::world::{Due, Next, World};
+
+/// The interval at which the oracle compares the copy of a watch, in µs.
+pub(super) const WATCH_US: u64 = 2_000_000;
 
 /// The world, and all that reacts to the events of its nodes.
 #[derive(Debug)]
@@ -56,19 +60,20 @@ impl Driver {
                 self.world.after(1_000_000, Next::Start { host });
                 self.world.after(1_001_000, Next::Dial { host });
             }
-            Due::Measure => self.measure(host),
+
+            Due::Watch => {
+                self.world.check_watched(host, false);
+                self.world.due_at(host, self.world.now_us + WATCH_US, Due::Watch);
+            }
             Due::History => self.run_history(host, None),
             Due::Archive { peer, message } => self.run_history(host, Some((peer, message))),
             Due::Workflows => self.continue_host(host),
         }
     }
 
-    /// Continues the evictions and workflows of a host. A paused host does this when it resumes.
+    /// Continues the workflows of a host. A paused host does this when it resumes.
     pub(super) fn continue_host(&mut self, host: usize) {
         if self.world.hosts[host].is_up() {
-            for write in self.programs.evictions.take_agreed(&mut self.world, host) {
-                self.write(host, &[write]);
-            }
             self.run_flows(host);
         }
     }
@@ -90,8 +95,11 @@ impl Driver {
                 // as writes of this node.
                 self.world.hosts[host].process.iter_mut().for_each(|process| process.replica.take_in_released(now));
                 self.programs.evictions.note_absences(&self.world);
-                self.come_back(host);
+
                 self.write_own(host);
+            }
+            if matches!(input, Input::LinkUp { .. }) {
+                self.world.notify_flows(host, SimHost::members_changed);
             }
             self.handle(host, input);
             inputs.extend(self.carry_out(host));
@@ -151,7 +159,7 @@ impl Driver {
 
     /// Carries out the outputs of a replica, in order. Returns the inputs that follow from them.
     fn carry_out(&mut self, host: usize) -> Vec<Input> {
-        let mut inputs = Vec::new();
+        let (mut inputs, mut closed) = (Vec::new(), Vec::new());
         let Some(process) = &mut self.world.hosts[host].process else { return inputs };
         let outputs: Vec<Output> = process.replica.drain().collect();
         for output in outputs {
@@ -159,7 +167,7 @@ impl Driver {
                 Output::Send { link, message, .. } => self.world.send(host, link.0, message),
                 Output::Disconnect { link, reason, .. } => {
                     self.world.probes.reached(Probe::MalformedPeer);
-                    self.close_end(link.0, host, &reason);
+                    closed.push((link, reason));
                 }
                 Output::Archive { peer, message } => {
                     self.world.due_at(host, self.world.now_us, Due::Archive { peer, message })
@@ -179,6 +187,8 @@ impl Driver {
                 Output::Emit(event) => self.on_event(host, event),
             }
         }
+        // The replica answers the end of a link with new messages, which must not overtake those above.
+        closed.into_iter().for_each(|(link, reason)| self.close_end(link.0, host, &reason));
         inputs
     }
 
@@ -210,7 +220,7 @@ impl World {
 
     fn schedule(&mut self, host: usize, at_us: u64) {
         // The replica's clock started a second before the clock of the simulation.
-        let at_us = at_us.saturating_sub(1_000_000).max(self.now_us);
+        let at_us = at_us.saturating_sub(1_000_000 + self.hosts[host].clock.skipped_us).max(self.now_us);
         if let Some(process) = &mut self.hosts[host].process {
             process.tick_us = at_us;
             self.due_at(host, at_us, Due::Tick { at_us });

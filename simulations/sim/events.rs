@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use folkmoot_core::conflict::Conflict;
+use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::engine::Event;
 use folkmoot_core::engine::incident::Incident;
@@ -12,6 +13,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::driver::Driver;
 use super::expectations::Expectations;
 use super::fences::RESTART_US;
+use super::flows::SimHost;
 use super::oracle::{conflicts, merges};
 use super::plain::plain;
 use super::probe::Probe;
@@ -59,8 +61,10 @@ impl World {
         let Some(process) = &self.hosts[host].process else { return };
         let ledger = process.replica.conflicts().ledger();
         self.probes.reached_if(Probe::Overruled, !ledger.is_empty());
-        let mut verdict = conflicts::check_ledger(&process.replica, names);
-        for name in names {
+        // The siblings of a knowledge conflict are two statements, and no concurrent writes.
+        let names = Vec::from_iter(names.iter().filter(|name| !is_knowledge_conflict(name)).cloned());
+        let mut verdict = conflicts::check_ledger(&process.replica, &names);
+        for name in &names {
             verdict = verdict
                 .and_then(|()| merges::check(name, &process.replica, &process.shadow, &self.ledger, &mut self.probes));
         }
@@ -111,11 +115,15 @@ impl Driver {
             event => xxh3_64(format!("{event:?}").as_bytes()),
         };
         world.happened(host, None, What::Event, hash, || describe(&event));
+        if event.concerns_members() {
+            world.notify_flows(host, SimHost::members_changed);
+        }
         let is_large = world.is_large();
         let probes = &mut world.probes;
         match event {
             Event::Changed(names) => {
                 let Some(process) = &mut self.world.hosts[host].process else { return };
+                process.watched.on_changed(&names);
                 process.shadow.follow_slots(&process.replica, &mut self.world.ledger);
                 let verdict = process.removed_entries.check(&process.replica, process.shadow.slots(), &names);
                 // After a fork without a majority, removed values may come back. An incident reports such a fork.
@@ -127,8 +135,11 @@ impl Driver {
                 self.programs.on_changed(&mut self.world, host, &names);
             }
             Event::Durable { .. } | Event::Reported { .. } => self.world.acknowledge(host),
-            Event::StorageFailed { .. } => probes.reached(Probe::StorageFailed),
-            Event::StorageRecovered => probes.reached(Probe::StorageRecovered),
+            Event::StorageFailed { .. } | Event::StorageRecovered => {
+                let has_failed = matches!(event, Event::StorageFailed { .. });
+                probes.reached(if has_failed { Probe::StorageFailed } else { Probe::StorageRecovered });
+                world.notify_flows(host, |sim_host| sim_host.set_disk_failing(has_failed));
+            }
             Event::Partitioned(members) => probes.reached_if(Probe::Partitioned, !members.is_empty()),
             Event::CaughtUp { complete, .. } => {
                 probes.reached_if(Probe::FullPath, complete);

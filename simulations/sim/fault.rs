@@ -64,6 +64,8 @@ pub enum FaultKind {
     /// The host is lost permanently. Soon after, a new host with the same name joins. It has an empty disk and new
     /// keys.
     Replace,
+    /// The host is lost permanently, without notice, and nothing takes its place.
+    Vanish,
     /// A second node starts from a copy of the node's disk, with the same keys. Both run.
     Clone,
     /// The wall clock is wrong by `ms`, which may be negative.
@@ -174,7 +176,7 @@ impl FaultKind {
     /// True if the fault is a single event without a duration. Such a fault takes no `heal`.
     pub fn is_instant(self) -> bool {
         use FaultKind::*;
-        matches!(self, Jump | Join | Leave | BitFlip | Misdirect | LostWrite | Restore | Rewind | Replace)
+        matches!(self, Jump | Join | Leave | BitFlip | Misdirect | LostWrite | Restore | Rewind | Replace | Vanish)
     }
 }
 
@@ -236,7 +238,7 @@ impl Fault {
             // The first half of three nodes is the first node alone.
             Bridge if self.node == Some(0) => 4,
             Bridge => 3,
-            Split | Isolate | OneWay | Flap | Swizzle | Loss | Slow | Replace | Evict | Hostile => 2,
+            Split | Isolate | OneWay | Flap | Swizzle | Loss | Slow | Replace | Vanish | Evict | Hostile => 2,
             _ => 1,
         };
         require(nodes >= needed, "kind", format!("this `{}` has no effect with fewer than {needed} nodes", self.kind))

@@ -1,5 +1,5 @@
-//! Workflows on simulated hosts. A real node runs the same code. The simulator polls the workflows in virtual time, and
-//! drops them when their process dies.
+//! Workflows and upkeep on simulated hosts. A real node runs the same code. The simulator polls them in virtual time,
+//! and drops them when their process dies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,20 +12,24 @@ use std::time::Duration;
 use folkmoot_core::document::plan::Write;
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::members::member;
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{QuorumRequest, QuorumRequestId, QuorumResult};
-use folkmoot_core::engine::{Awaited, Now, Replica};
+use folkmoot_core::engine::{Awaited, Now, Replica, write};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::Accounts;
 use folkmoot_fleet::host::{FellBehind, locked};
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
+use folkmoot_fleet::upkeep::{Note, Tables, UpkeepHost};
 use folkmoot_fleet::write::WriteError;
 
 use super::driver::Driver;
-use super::host::Lent;
+use super::knowledge;
+use super::oracle::Violation;
+use super::oracle::ledger::{Ledger, copies};
 use super::probe::Probe;
 use super::programs::Programs;
-use super::quorum_requests::Question;
+
 use super::trace::What;
 use super::world::{Due, World};
 
@@ -38,16 +42,16 @@ pub struct Flows {
 }
 
 struct Flow {
-    /// The client, placement or VM that the workflow is about. A host runs one workflow per subject at a time.
+    /// The client, placement or VM that the workflow is about, or the name of a task of the upkeep. A host runs one
+    /// workflow per subject at a time.
     subject: Option<String>,
-    /// The documents that the workflow may write to.
-    documents: Vec<String>,
+    waker: Waker,
     future: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
 impl fmt::Debug for Flow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Flow").field("documents", &self.documents).finish_non_exhaustive()
+        f.debug_struct("Flow").field("subject", &self.subject).finish_non_exhaustive()
     }
 }
 
@@ -63,8 +67,8 @@ struct HostState {
     host: usize,
     generation: u64,
     now: Mutex<Now>,
-    /// Holds the replica while a workflow is polled. It is `None` at all other times.
-    lent: Mutex<Option<Box<Replica>>>,
+    /// `None` unless a workflow is polled.
+    loan: Mutex<Option<Loan>>,
     /// Workflows that can continue.
     ready: Arc<Mutex<BTreeSet<u64>>>,
     answers: Mutex<BTreeMap<QuorumRequestId, Answer>>,
@@ -72,6 +76,12 @@ struct HostState {
     /// Workflows that wait for the disk.
     disk: Mutex<Vec<Waker>>,
     changed: Mutex<Changed>,
+    /// The number of changes of the members, and the workflows that wait for the next one.
+    members: Mutex<(u64, Vec<Waker>)>,
+    is_disk_failing: Mutex<bool>,
+    is_leaving: Mutex<bool>,
+    tables: Tables,
+    notes: Notes,
     /// Reports that the world has not received yet.
     reports: Mutex<Vec<Report>>,
     /// VMs that must be stopped, and the workflows that wait for a request to stop a VM.
@@ -83,8 +93,29 @@ struct HostState {
     accounts: Accounts<Duration>,
 }
 
-/// Names of the changed documents, in order, and the workflows that wait for the next change.
-type Changed = (Vec<Arc<str>>, Vec<Waker>);
+/// Names of the changed documents, in order, and the workflows that wait for the next change below a prefix.
+type Changed = (Vec<Arc<str>>, BTreeMap<String, Vec<Waker>>);
+
+/// The notes on the disk of a host.
+pub type Notes = Arc<Mutex<BTreeMap<Note, Vec<u8>>>>;
+
+/// What a workflow borrows while it is polled, and what it has done with that.
+struct Loan {
+    replica: Box<Replica>,
+    ledger: Ledger,
+    subject: Option<String>,
+    /// See [`World::measured_us`].
+    at_us: u64,
+    /// The documents that it may have written. `None` if it has only read.
+    written: Option<Vec<String>>,
+    violation: Option<Violation>,
+}
+
+fn register(wakers: &mut Vec<Waker>, context: &Context<'_>) {
+    if !wakers.iter().any(|waker| waker.will_wake(context.waker())) {
+        wakers.push(context.waker().clone());
+    }
+}
 
 enum Answer {
     OpenRequest(Waker),
@@ -119,8 +150,8 @@ impl Drop for OpenRequest {
 }
 
 impl SimHost {
-    pub(super) fn new(host: usize, generation: u64, now: Now) -> Self {
-        Self(Arc::new(HostState { host, generation, now: Mutex::new(now), ..HostState::default() }))
+    pub(super) fn new(host: usize, generation: u64, notes: Notes) -> Self {
+        Self(Arc::new(HostState { host, generation, notes, ..HostState::default() }))
     }
 
     pub(super) fn index(&self) -> usize {
@@ -155,9 +186,43 @@ impl SimHost {
 
     /// Writes as a client does: also the values that are unchanged.
     pub(super) fn write(&self, writes: &[(Address, Write)]) -> Result<(), WriteError> {
-        let mut lent = locked(&self.0.lent);
-        let replica = lent.as_deref_mut().expect("a workflow writes only while it is polled");
-        replica.write(writes, Awaited::Here, self.now()).map(drop).map_err(|error| WriteError::of(writes, error))
+        let documents = writes.iter().map(|(address, _)| address.to_string()).collect();
+        let written = self.step(documents, |replica, now| replica.write(writes, Awaited::Here, now));
+        written.map(drop).map_err(|error| WriteError::of(writes, error))
+    }
+
+    /// Writes the node's own member document, unless the node has left on purpose.
+    pub(super) fn announce(&self) {
+        if !*locked(&self.0.is_leaving) {
+            let (own, is_back) = self.look(|it| (member::name(it.id().node), it.membership().is_written_off()));
+            if self.step(vec![own], |replica, now| replica.announce_self(&[], "", now)).is_ok() && is_back {
+                self.reached(Probe::CameBack);
+            }
+        }
+    }
+
+    pub(super) fn leave(&self) {
+        *locked(&self.0.is_leaving) = true;
+    }
+
+    pub(super) fn set_disk_failing(&self, is_failing: bool) {
+        *locked(&self.0.is_disk_failing) = is_failing;
+    }
+
+    /// Changes the replica, and records what that writes to these documents.
+    pub(super) fn step<R>(&self, documents: Vec<String>, act: impl FnOnce(&mut Replica, Now) -> R) -> R {
+        let mut loan = locked(&self.0.loan);
+        let loan = loan.as_mut().expect("a workflow changes the replica only while it is polled");
+        let (before, from) = (copies(&loan.replica, &documents), loan.replica.own_seq());
+        let result = act(&mut loan.replica, self.now());
+        let verdict = loan.ledger.record(&loan.replica, from, &before, loan.at_us);
+        loan.violation = loan.violation.take().or(verdict.err());
+        loan.written.get_or_insert_default().extend(documents);
+        result
+    }
+
+    fn subject(&self) -> String {
+        locked(&self.0.loan).as_ref().and_then(|loan| loan.subject.clone()).unwrap_or_default()
     }
 
     /// Reserves the VM for one workflow of this host, until `releases_vm`. Returns false if another workflow has it.
@@ -188,10 +253,6 @@ impl SimHost {
         })
     }
 
-    fn waker(&self, flow: u64) -> Waker {
-        Arc::new(Ready { flow, ready: self.0.ready.clone() }).into()
-    }
-
     pub(super) fn answered(&self, id: QuorumRequestId, outcome: QuorumResult) {
         let mut answers = locked(&self.0.answers);
         // The workflow that asked may be gone.
@@ -207,9 +268,16 @@ impl SimHost {
     }
 
     pub(super) fn changed(&self, names: &[Arc<str>]) {
-        let mut changed = locked(&self.0.changed);
-        changed.0.extend(names.iter().cloned());
-        std::mem::take(&mut changed.1).into_iter().for_each(Waker::wake);
+        let (changed, waiting) = &mut *locked(&self.0.changed);
+        changed.extend(names.iter().cloned());
+        let concerned = waiting.iter_mut().filter(|(prefix, _)| names.iter().any(|name| name.starts_with(*prefix)));
+        concerned.flat_map(|(_, wakers)| wakers.drain(..)).for_each(Waker::wake);
+    }
+
+    pub(super) fn members_changed(&self) {
+        let (changes, waiting) = &mut *locked(&self.0.members);
+        *changes += 1;
+        waiting.drain(..).for_each(Waker::wake);
     }
 
     /// Wakes the workflows whose timers have expired.
@@ -237,11 +305,7 @@ impl Host for SimHost {
             if self.clock() >= at {
                 return Poll::Ready(());
             }
-            let mut timers = locked(&self.0.timers);
-            let wakers = timers.entry(at).or_default();
-            if !wakers.iter().any(|waker| waker.will_wake(context.waker())) {
-                wakers.push(context.waker().clone());
-            }
+            register(locked(&self.0.timers).entry(at).or_default(), context);
             Poll::Pending
         })
     }
@@ -255,18 +319,17 @@ impl Host for SimHost {
     }
 
     fn look<R>(&self, look: impl FnOnce(&Replica) -> R) -> R {
-        let lent = locked(&self.0.lent);
-        look(lent.as_deref().expect("a workflow looks at the replica only while it is polled"))
+        look(&locked(&self.0.loan).as_ref().expect("a workflow looks at the replica only while it is polled").replica)
     }
 
     async fn ask(&self, name: &str, request: QuorumRequest) -> QuorumResult {
-        let id = {
-            let mut lent = locked(&self.0.lent);
-            let replica = lent.as_deref_mut().expect("a workflow asks only while it is polled");
-            replica.ask_about(name, request.clone(), self.now())
-        };
-        let (host, name, _awaited) = (self.index(), name.to_owned(), OpenRequest(self.clone(), id));
-        self.report(move |_, world| world.record_flow_question(host, id, name, request));
+        let id = self.step(vec![name.to_owned()], |replica, now| replica.ask_about(name, request.clone(), now));
+        let (host, name, subject, _awaited) =
+            (self.index(), name.to_owned(), self.subject(), OpenRequest(self.clone(), id));
+        self.report(move |programs, world| {
+            let question = programs.question(world, host, subject, name, request);
+            world.record_question(host, id, question);
+        });
         poll_fn(|context| {
             let mut answers = locked(&self.0.answers);
             if let Some(Answer::Received(outcome)) = answers.remove(&id) {
@@ -283,7 +346,11 @@ impl Host for SimHost {
     }
 
     fn write_by(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
-        let writes = self.look(writes).into_iter().map(|(address, write)| (address, write.of_upkeep()));
+        let writes = self.look(writes);
+        if self.subject() == knowledge::TASK {
+            knowledge::check_removal(self, &writes);
+        }
+        let writes = writes.into_iter().map(|(address, write)| (address, write.of_upkeep()));
         self.write(&writes.collect::<Vec<_>>())
     }
 
@@ -305,12 +372,15 @@ impl Host for SimHost {
     }
 
     fn changed_since(&self, changes: u64) -> impl Future<Output = ()> + Send {
+        self.changed_in(changes, "")
+    }
+
+    fn changed_in(&self, mut changes: u64, prefix: &str) -> impl Future<Output = ()> + Send {
         poll_fn(move |context| {
-            let mut changed = locked(&self.0.changed);
-            if changed.0.len() as u64 != changes {
+            if self.next_changed(&mut changes, prefix) != Ok(None) {
                 return Poll::Ready(());
             }
-            changed.1.push(context.waker().clone());
+            register(locked(&self.0.changed).1.entry(prefix.to_owned()).or_default(), context);
             Poll::Pending
         })
     }
@@ -344,6 +414,58 @@ impl Host for SimHost {
     }
 }
 
+impl UpkeepHost for SimHost {
+    fn tables(&self) -> &Tables {
+        &self.0.tables
+    }
+
+    fn member_changes(&self) -> u64 {
+        locked(&self.0.members).0
+    }
+
+    fn members_changed_since(&self, changes: u64) -> impl Future<Output = ()> + Send {
+        poll_fn(move |context| {
+            let (now, waiting) = &mut *locked(&self.0.members);
+            if *now != changes {
+                return Poll::Ready(());
+            }
+            register(waiting, context);
+            Poll::Pending
+        })
+    }
+
+    fn takes_writes(&self) -> bool {
+        !*locked(&self.0.is_disk_failing)
+    }
+
+    fn with_replica<R>(&self, step: impl FnOnce(&mut Replica, Now) -> R) -> Option<R> {
+        Some(self.step(Vec::new(), step))
+    }
+
+    fn remove_by(
+        &self,
+        select: impl FnOnce(&mut Replica, Now) -> Vec<Address>,
+        remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), write::WriteError>,
+    ) -> Result<(), WriteError> {
+        let selected = self.step(Vec::new(), select);
+        let documents: Vec<String> = selected.iter().map(Address::to_string).collect();
+        let (host, task, before) = (self.index(), self.subject(), self.look(|replica| copies(replica, &documents)));
+        self.step(documents, |replica, now| remove(replica, &selected, now))
+            .map_err(|error| WriteError::of(&[], error))?;
+        self.report(move |programs, world| programs.retention.on_removed(world, host, &task, &before));
+        Ok(())
+    }
+
+    fn load(&self, note: Note) -> Option<Vec<u8>> {
+        locked(&self.0.notes).get(&note).cloned()
+    }
+
+    async fn save(&self, note: Note, bytes: Vec<u8>) -> Result<(), String> {
+        locked(&self.0.notes).insert(note, bytes);
+        Ok(())
+    }
+}
+
 impl Flows {
     /// Drops all workflows of a host, because its process has stopped.
     pub fn host_stops(&mut self, host: usize) {
@@ -364,15 +486,9 @@ impl Flows {
 }
 
 impl World {
-    /// Starts a workflow at a host. The workflow may write to `documents`. Does nothing if the host already runs a
-    /// workflow on `subject`.
-    pub(super) fn begin_flow<F>(
-        &mut self,
-        host: usize,
-        subject: Option<String>,
-        documents: Vec<String>,
-        flow: impl FnOnce(SimHost) -> F,
-    ) where
+    /// Starts a workflow at a host. Does nothing if the host already runs a workflow on `subject`.
+    pub(super) fn begin_flow<F>(&mut self, host: usize, subject: Option<String>, flow: impl FnOnce(SimHost) -> F)
+    where
         F: Future<Output = ()> + Send + 'static,
     {
         let Some(process) = &self.hosts[host].process else { return };
@@ -383,7 +499,8 @@ impl World {
         self.flows.begun += 1;
         let id = self.flows.begun;
         locked(&sim_host.0.ready).insert(id);
-        self.flows.running.insert((host, id), Flow { subject, documents, future: Box::pin(flow(sim_host)) });
+        let waker = Arc::new(Ready { flow: id, ready: sim_host.0.ready.clone() }).into();
+        self.flows.running.insert((host, id), Flow { subject, waker, future: Box::pin(flow(sim_host)) });
         self.due_at(host, self.now_us, Due::Workflows);
     }
 
@@ -406,14 +523,6 @@ impl World {
             self.due_at(host, at_us, Due::Workflows);
         }
     }
-
-    fn record_flow_question(&mut self, host: usize, id: QuorumRequestId, name: String, request: QuorumRequest) {
-        let asked = match request {
-            QuorumRequest::Fields(change) => Some(self.decided.asks(&name, change).into()),
-            _ => None,
-        };
-        self.record_question(host, id, Question::Flow(name, asked));
-    }
 }
 
 impl Driver {
@@ -434,15 +543,40 @@ impl Driver {
     fn poll_flow(&mut self, sim_host: &SimHost, id: u64) {
         let host = sim_host.index();
         let Some(mut flow) = self.world.flows.running.remove(&(host, id)) else { return };
-        let (waker, mut is_done) = (sim_host.waker(id), false);
-        self.lend(host, &flow.documents, |lent: &mut Lent, _| {
-            *locked(&sim_host.0.lent) = lent.take();
-            is_done = flow.future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
-            lent.give_back(locked(&sim_host.0.lent).take());
-        });
+        let poll = |_: &SimHost| flow.future.as_mut().poll(&mut Context::from_waker(&flow.waker));
+        let is_done = self.lend(host, flow.subject.clone(), poll).is_none_or(|poll| poll.is_ready());
         if !is_done && self.world.hosts[host].generation == sim_host.0.generation {
             self.world.flows.running.insert((host, id), flow);
         }
+    }
+
+    /// Lends the replica of a host to code that is written for workflows. Returns `None` if the host is off.
+    pub(super) fn lend<R>(
+        &mut self,
+        host: usize,
+        subject: Option<String>,
+        act: impl FnOnce(&SimHost) -> R,
+    ) -> Option<R> {
+        let (now, at_us, world) = (self.world.now(host), self.world.measured_us(), &mut self.world);
+        let process = world.hosts[host].process.as_mut()?;
+        let (replica, ledger) = (process.replica.take()?, std::mem::take(&mut world.ledger));
+        let (state, from) = (&process.sim_host.0, replica.own_seq());
+        *locked(&state.now) = now;
+        *locked(&state.loan) = Some(Loan { replica, ledger, subject, at_us, written: None, violation: None });
+        let result = act(&process.sim_host);
+        let Loan { replica, ledger, subject, written, violation, .. } = locked(&state.loan).take()?;
+        process.replica.give_back(replica);
+        world.ledger = ledger;
+        world.record_verdict(host, violation.map_or(Ok(()), Err));
+        // These two tasks delete with plain writes.
+        let has_written = world.hosts[host].replica().is_some_and(|replica| replica.own_seq() > from);
+        world.probes.reached_if(Probe::CacheCopyDeleted, has_written && subject.as_deref() == Some("cache"));
+        world.probes.reached_if(Probe::TaskDeleted, has_written && subject.as_deref() == Some("retention"));
+        match written {
+            Some(documents) => self.after_writes(host, from, &documents),
+            None => self.receive_reports(host),
+        }
+        Some(result)
     }
 
     /// Receives the reports of the workflows of a host. Their questions are recorded before an answer comes.

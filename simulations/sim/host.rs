@@ -8,12 +8,13 @@ use folkmoot_core::engine::{Input, Now, Replica};
 
 use super::disk::Disk;
 use super::fault::Attack;
-use super::flows::SimHost;
+use super::flows::{Notes, SimHost};
 use super::keys::SimKeys;
 use super::names::node_name;
 use super::oracle::removal::RemovedEntries;
 use super::oracle::state::Shadow;
 use super::oracle::timers::Thaw;
+use super::oracle::views::WatchedCopy;
 
 /// The wall-clock time at which every simulation begins: 2023-11-14, in ms since 1970.
 pub const EPOCH_MS: u64 = 1_700_000_000_000;
@@ -24,6 +25,8 @@ pub struct WallClock {
     pub offset_ms: i64,
     /// Set once the clock was set back. Earlier time stamps can then lie ahead of the clock.
     pub went_back: bool,
+    /// The time that has passed at this host beyond the time of the simulation, in µs. It moves both clocks.
+    pub skipped_us: u64,
 }
 
 impl WallClock {
@@ -33,6 +36,7 @@ impl WallClock {
     }
 
     pub fn now(self, at_us: u64) -> Now {
+        let at_us = at_us + self.skipped_us;
         let wall_ms = (EPOCH_MS + at_us / 1_000).saturating_add_signed(self.offset_ms);
         // Start at 1 s instead of 0, because code could interpret 0 as "never".
         Now { wall_ms, mono_us: at_us + 1_000_000 }
@@ -45,6 +49,7 @@ pub struct Host {
     pub name: String,
     pub keys: Arc<SimKeys>,
     pub disk: Disk,
+    pub notes: Notes,
     pub clock: WallClock,
     /// Goes up at each start and stop, so that an event for an earlier process is not delivered to a later one.
     pub generation: u64,
@@ -56,6 +61,10 @@ pub struct Host {
     pub fork: Option<Fork>,
     /// The node speaks the next version of the wire protocol.
     pub speaks_next: bool,
+    /// The node has the previous feature level.
+    pub is_behind: bool,
+    /// The host is gone, and never starts again.
+    pub has_vanished: bool,
     /// The node must be running at the end.
     pub stays: bool,
     /// The index of the original host, if this host was started from a copy of its disk.
@@ -88,8 +97,8 @@ impl Lent {
         self.0.take()
     }
 
-    pub fn give_back(&mut self, replica: Option<Box<Replica>>) {
-        self.0 = replica;
+    pub fn give_back(&mut self, replica: Box<Replica>) {
+        self.0 = Some(replica);
     }
 }
 
@@ -120,6 +129,7 @@ pub struct Process {
     /// Set at the end of a long pause.
     pub thaw: Option<Thaw>,
     pub removed_entries: RemovedEntries,
+    pub watched: WatchedCopy,
     pub index_scan: super::oracle::indexes::Scan,
     /// The time of the tick that was requested last, µs. Earlier requests are ignored.
     pub tick_us: u64,
@@ -142,6 +152,7 @@ impl Host {
             name: node_name(index),
             keys: Arc::new(SimKeys(node)),
             disk: Disk::default(),
+            notes: Notes::default(),
             clock: WallClock::default(),
             generation: 0,
             process: None,
@@ -150,6 +161,8 @@ impl Host {
             attack: None,
             fork: None,
             speaks_next: false,
+            is_behind: false,
+            has_vanished: false,
             stays: true,
             copy_of: None,
             was_rebuilt: false,

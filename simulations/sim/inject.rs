@@ -10,6 +10,7 @@ use folkmoot_core::engine::Input;
 use super::disk::{DiskFault, Image};
 use super::driver::Driver;
 use super::fault::{Attack, Fault, FaultKind, REPLACE_MS_MAX};
+use super::flows::SimHost;
 use super::host::{Fork, Host};
 use super::keys::SimKeys;
 use super::oracle::timers::{FREEZE_US, Thaw};
@@ -107,7 +108,11 @@ impl Faults {
             DiskError => driver.world.hosts[node].disk.fault = DiskFault::Failing,
             DiskSlow => driver.world.hosts[node].disk.fault = DiskFault::Slow,
             BitFlip | Misdirect | LostWrite | Restore | Rewind => self.tamper_with_disk(driver, index, &fault, node),
-            Replace => driver.replace_host(index, node),
+            Replace => driver.replace_host(node),
+            Vanish => {
+                driver.stop(node, true);
+                (driver.world.hosts[node].has_vanished, driver.world.hosts[node].stays) = (true, false);
+            }
             Clone => driver.world.clone_host(node),
             Skew | Jump => driver.world.hosts[node].clock.shift(fault.ms.unwrap_or(0)),
             Join => {
@@ -210,8 +215,7 @@ impl Faults {
         }
         let fault = driver.world.plan.scenario.faults[index].clone();
         if fault.kind == FaultKind::Evict {
-            let request = driver.programs.evictions.step(&mut driver.world, index, fault.node.unwrap_or(0), step);
-            return driver.ask(request);
+            return driver.programs.evictions.step(&mut driver.world, index, fault.node.unwrap_or(0), step);
         }
         let world = &mut driver.world;
         let nodes = world.hosts.len();
@@ -313,6 +317,7 @@ impl Driver {
     fn resume(&mut self, host: usize) {
         if std::mem::take(&mut self.world.hosts[host].paused) {
             self.world.note_thaw(host);
+            self.world.probes.reached(Probe::Resumed);
             self.programs.vms.resume_guests(&mut self.world, host);
             let waiting = std::mem::take(&mut self.world.hosts[host].waiting);
             waiting.into_iter().for_each(|input| self.input(host, input));
@@ -322,7 +327,7 @@ impl Driver {
     }
 
     /// Replaces a host with a new one of the same name. Does nothing if no other running host is in a cluster.
-    fn replace_host(&mut self, fault: usize, node: usize) {
+    fn replace_host(&mut self, node: usize) {
         let has_cluster = |host: &Host| host.stays && host.replica().is_some_and(|replica| replica.cluster().is_some());
         if !self.world.hosts.iter().enumerate().any(|(other, host)| other != node && has_cluster(host)) {
             return;
@@ -331,14 +336,13 @@ impl Driver {
         let world = &mut self.world;
         let new = world.node_id(&format!("node {node} after {}", world.hosts[node].generation));
         let host = &mut world.hosts[node];
-        let lost = std::mem::replace(&mut host.node, new);
+        (host.node, host.notes) = (new, Default::default());
         host.keys = Arc::new(SimKeys(new));
         host.disk.wipe();
         host.disk.history = Default::default();
         let starts_us = world.rng.between(100_000, REPLACE_MS_MAX * 1_000);
         world.after(starts_us, Next::Start { host: node });
         world.after(starts_us + 1_000, Next::Dial { host: node });
-        world.after(starts_us + 1_000, Next::EvictLost { fault, host: node, lost });
     }
 
     /// The node announces that it leaves permanently.
@@ -348,6 +352,7 @@ impl Driver {
         self.locally(node, &[member], |replica, now| {
             let _ = replica.announce_leaving(now);
         });
+        self.world.notify_flows(node, SimHost::leave);
         self.world.hosts[node].stays = false;
         self.world.probes.reached(Probe::Left);
     }

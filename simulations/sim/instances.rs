@@ -73,13 +73,13 @@ impl Instances {
         }
         let own = self.mocks.iter().filter(|mock| mock.host == host);
         let documents: Vec<String> = own.map(|mock| mock.address.to_string()).collect();
-        world.begin_flow(host, None, documents.clone(), move |sim_host| async move {
+        world.begin_flow(host, None, move |sim_host| async move {
             let (own, prober) = (Mutex::new(OwnInstances::default()), MockProber(sim_host.clone()));
             let checks = locked(&own).check(sim_host.clone(), prober.clone());
             let others = either(follow(&sim_host, &own, &documents), send_heartbeats(&prober, &own));
             let _ = either(sim_host.sleep_until(end), either(others, checks)).await;
         });
-        world.begin_flow(host, None, Vec::new(), move |sim_host| async move {
+        world.begin_flow(host, None, move |sim_host| async move {
             while sim_host.clock() < end {
                 sim_host.report(move |programs, world| {
                     let Self { mocks, judge, .. } = &mut programs.instances;

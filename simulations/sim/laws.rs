@@ -9,6 +9,7 @@ use super::driver::Driver;
 use super::oracle::laws::History;
 use super::oracle::{Violation, wrong};
 use super::probe::Probe;
+use super::retention::Retention;
 use super::rng::Rng;
 use super::workload::{Durability, Transaction};
 use super::world::World;
@@ -79,7 +80,8 @@ impl Laws {
     ) -> Result<bool, Violation> {
         let (schema, history) = (&self.schema, &self.documents[document].0);
         let world = &mut driver.world;
-        let Some(process) = &world.hosts[home].process else { return Ok(false) };
+        let is_judged = !driver.programs.retention.has_lost_writes(history.name());
+        let Some(process) = world.hosts[home].process.as_ref().filter(|_| is_judged) else { return Ok(false) };
         let Some(before) = history.check(schema, &process.replica, &process.shadow)? else { return Ok(false) };
         world.probes.reached_if(Probe::MergeJudged, history.has_concurrent_writes(&before));
         let (name, first) =
@@ -105,7 +107,8 @@ impl Laws {
         Ok(is_stored)
     }
 
-    pub(super) fn check_at_end(&mut self, world: &mut World) {
+    pub(super) fn check_at_end(&mut self, world: &mut World, retention: &Retention) {
+        self.documents.retain(|(history, _)| !retention.has_lost_writes(history.name()));
         for host in world.stayers() {
             let Some(process) = &world.hosts[host].process else { continue };
             let check = |history: &History| history.check(&self.schema, &process.replica, &process.shadow);

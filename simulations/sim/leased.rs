@@ -1,27 +1,22 @@
-//! The work of a fleet at rest: each host reports, and renews the leases of its VMs. If a host is lost, the standby of
+//! The work of a fleet at rest: each host renews the leases of its VMs. If a host is lost, the standby of
 //! each of its VMs takes over.
 //!
 //! The VMs already run when the simulation begins. Starting thousands of them would take most of its time.
 
 use std::time::Duration;
 
-use folkmoot_core::document::Address;
-use folkmoot_core::document::plan::Write;
-use folkmoot_core::engine::{Awaited, Liveness};
+use folkmoot_core::engine::Liveness;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper, LockError};
-use folkmoot_fleet::presence::{Contacts, Presence};
-use folkmoot_fleet::vms::{COLLECTION, VmError, Vms};
-use folkmoot_fleet::workers::{self, HOST_METRICS, measured};
-use serde_json::json;
 
-use super::driver::Driver;
+use folkmoot_fleet::vms::{COLLECTION, VmError, Vms};
+
 use super::flows::SimHost;
 use super::names::node_name;
 use super::oracle::{Verdict, wrong};
 use super::probe::Probe;
-use super::world::{Due, World};
+use super::world::World;
 
 /// The default lease of `folkmoot vm run`.
 pub(super) const LEASE: Duration = Duration::from_secs(30);
@@ -48,37 +43,10 @@ pub(super) fn hosts_of(vm: usize, hosts: usize) -> (usize, usize) {
     (vm % hosts, (vm + 1 + vm / hosts % (hosts.max(2) - 1)) % hosts)
 }
 
-impl Driver {
-    /// Does what a real node does for its host, every two seconds.
-    pub(super) fn measure(&mut self, host: usize) {
-        let world = &mut self.world;
-        world.due_at(host, world.now_us + measured::EVERY.as_micros() as u64, Due::Measure);
-        let Ok(address) = Address::new(workers::COLLECTION, &world.hosts[host].name) else { return };
-        if !world.hosts[host].is_up() {
-            return;
-        }
-        let changing = world.now_us + 10_000_000_000;
-        let values = HOST_METRICS
-            .map(|name| (name, json!(if measured::SIZES.contains(&name) { 1_u64 << 34 } else { changing })));
-        self.locally(host, &[address.to_string()], |replica, now| {
-            replica.set_host_metrics(&measured::encode(&values, now), now);
-            let edits = measured::report(replica, &address, &values, false, || None, now);
-            let edits =
-                Contacts::default().note(&address, &Presence::WORKER.due(replica, address.as_str()), edits, now);
-            if !edits.is_empty() {
-                let _ = replica.write(&[(address.clone(), Write::Upsert(edits))], Awaited::Here, now);
-            }
-        });
-    }
-}
-
 impl Leased {
     pub fn on_start(&mut self, world: &mut World, host: usize) {
         let cluster = &world.plan.scenario.cluster;
         let (vms, hosts) = (cluster.leased_vms, cluster.nodes);
-        if cluster.acquainted || world.is_large() {
-            world.due_at(host, world.now_us, Due::Measure);
-        }
         if vms == 0 || host >= hosts {
             return;
         }
@@ -90,12 +58,12 @@ impl Leased {
             let (home, standby) = hosts_of(vm, hosts);
             if host == home || host == standby {
                 let other = if host == home { standby } else { home };
-                world.begin_flow(host, None, vec![vm_name(vm)], move |sim_host| async move {
+                world.begin_flow(host, None, move |sim_host| async move {
                     let _ = either(sim_host.sleep_until(end), supervise(sim_host.clone(), vm, other)).await;
                 });
             }
         }
-        world.begin_flow(host, None, Vec::new(), move |sim_host| async move {
+        world.begin_flow(host, None, move |sim_host| async move {
             while sim_host.clock() < end {
                 sim_host.report(move |programs, world| programs.leased.note_routes(world, host));
                 sim_host.sleep(LOOK).await;

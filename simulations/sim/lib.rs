@@ -66,7 +66,7 @@
 //! | `expectations` | the tables `[[expect]]` |
 //! | [`story`], `evidence`, `plain` | the story of a failure |
 //! | `plan` | the choices that a seed makes |
-//! | `run` | the phases of a run (faults, then healing) and its result |
+//! | `run`, `closing` | the phases of a run (faults, healing, deleting) and its result |
 //! | `simulation` | the event loop. It owns the clients, the faults and the driver |
 //! | `driver`, `events`, `programs` | the inputs and outputs of replicas, and the programs that react to them |
 //! | `world` | the hosts, the network and the event queue: the context that each part gets |
@@ -77,6 +77,8 @@
 //! | `inject`, `evictions`, `hostile` | faults; members that are evicted and come back; a hostile member |
 //! | [`workload`], `conflicting_writes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `fences` | clients |
 //! | `cache`, `metrics` | clients of the cache; workers that publish metrics, and get work by them |
+//! | `retention` | the upkeep of the nodes, and the clients whose data it removes |
+//! | `knowledge` | clients that share statements, and decide their conflicts |
 //! | `laws` | clients that make the writes of the reference model |
 //! | `messages` | senders and receivers of messages |
 //! | `repeats` | clients that number their writes, and repeat them |
@@ -100,6 +102,7 @@ mod bandwidth;
 mod cache;
 mod checkpoints;
 mod client;
+mod closing;
 mod conflict_actions;
 mod conflicting_writes;
 #[doc(hidden)]
@@ -123,6 +126,7 @@ mod inject;
 mod instances;
 pub mod invariant;
 mod keys;
+mod knowledge;
 mod laws;
 mod leased;
 mod links;
@@ -147,6 +151,7 @@ mod programs;
 mod quorum_requests;
 mod repeats;
 pub mod report;
+mod retention;
 #[doc(hidden)]
 pub mod rng;
 mod run;

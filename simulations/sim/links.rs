@@ -97,7 +97,7 @@ impl World {
 
     /// Sends a message on a link. The network decides if and when it arrives.
     pub(super) fn dispatch(&mut self, from: usize, to: usize, link: u64, message: Arc<[u8]>) {
-        // Batches, reports and heartbeats may be lost, delayed or duplicated. The protocol tolerates these faults,
+        // Batches, reports and heartbeats may be delayed or duplicated, and batches may be lost. The protocol tolerates these faults,
         // which also occur in real clusters. A sender skips batches while its window is full. Nodes that forward
         // batches can duplicate and delay them. All other messages arrive once and in order, as on the streams of the
         // transport.

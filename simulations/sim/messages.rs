@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::document::{Address, Write};
-use folkmoot_core::engine::Now;
-use folkmoot_fleet::messages;
+
 use folkmoot_fleet::messages::{Delivery, Inbox, OutgoingMessage, Position, Priority, plan_send};
 
 use super::driver::Driver;
@@ -54,7 +53,7 @@ impl Messages {
         }
     }
 
-    /// Lets a client take one random action: send a message, repeat one, receive, or remove expired messages.
+    /// Lets a client take one random action: send a message, repeat one, or receive.
     pub(super) fn act(&mut self, driver: &mut Driver, home: usize, client: usize, durability: Durability) {
         // A member that forked has no single history, so nothing is promised about its writes.
         if driver.world.hosts[home].fork.is_some() {
@@ -64,9 +63,9 @@ impl Messages {
         match rng.below(100) {
             0..55 => self.send_message(driver, home, client, durability),
             55..62 => self.repeat_message(driver, home, client, durability),
-            62..66 => Self::remove_expired_messages(driver, home, client),
+
             action => {
-                let receiver = if action < 68 { RECEIVERS - 1 } else { rng.index(RECEIVERS - 1) };
+                let receiver = if action < 64 { RECEIVERS - 1 } else { rng.index(RECEIVERS - 1) };
                 let limit = rng.between(1, 16) as usize;
                 self.receive(&mut driver.world, home, receiver, limit);
                 if self.rng.happens(0.3) {
@@ -143,17 +142,6 @@ impl Messages {
         let Some((_, copy)) = self.write_message(driver, home, client, &outgoing, durability) else { return };
         driver.world.probes.reached(Probe::MessageCopied);
         self.history.sent[index].copies.push(copy);
-    }
-
-    fn remove_expired_messages(driver: &mut Driver, home: usize, client: usize) {
-        let Some(replica) = driver.world.hosts[home].replica() else { return };
-        let monotonic = Now { wall_ms: 0, ..driver.world.now(home) };
-        let expired = replica.state().collection(messages::COLLECTION);
-        let expired =
-            expired.filter(|(_, it)| messages::is_over(it, |field| replica.arrivals().age_ms(it, field, monotonic)));
-        let writes = expired.filter_map(|(name, _)| Some((Address::parse(name).ok()?, Write::Delete))).collect();
-        let removed = Self::write_mailboxes(driver, home, client, writes, Durability::Local);
-        driver.world.probes.reached_if(Probe::MessageExpired, removed.is_some());
     }
 
     /// A receiver reads a page, and acknowledges some of it. Returns true if its inbox has more.

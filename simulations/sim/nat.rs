@@ -110,7 +110,8 @@ impl World {
             true if self.now_us < process.started_us + PROBE_US => Reachability::Unknown,
             true => Reachability::BehindNat,
         };
-        let abstains = self.plan.scenario.cluster.non_voting.contains(&host);
+        let cluster = &self.plan.scenario.cluster;
+        let abstains = cluster.non_voting.contains(&host) || cluster.ephemeral.contains(&host);
         process.replica.set_attributes(MemberAttributes { reachability, abstains });
     }
 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::message::Message;
 
 use super::bandwidth::Outbox;
 use super::nat::Circuit;
@@ -173,7 +174,8 @@ impl Network {
             link.stuck[side].push(message.clone());
             return Fate::Stuck;
         }
-        if !must && self.rng.happens(self.settings.drop) {
+        // A report names only what has changed since the last one. A real link breaks rather than lose it.
+        if !must && self.rng.happens(self.settings.drop) && Message::kind(message) == "batch" {
             return Fate::Dropped;
         }
         let takes_us = self.takes_us(from, to);

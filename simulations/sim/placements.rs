@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::crdt::Value;
@@ -17,11 +16,12 @@ use serde_json::Map;
 
 use super::flows::SimHost;
 use super::oracle::capacity::History;
+use super::oracle::decisions::Asked;
 use super::oracle::durability::DiskEpoch;
 use super::oracle::{Verdict, wrong};
 use super::probe::Probe;
 use super::rng::Rng;
-use super::workload::{Kind, Transaction};
+use super::workload::Transaction;
 use super::world::World;
 
 /// Number of workers that clients place things on.
@@ -79,6 +79,18 @@ impl Placements {
         }
     }
 
+    /// Tells the oracle which disk a host has when it reclaims the right of a replica. This disk may lack some placements
+    /// that the replica made with this right.
+    pub(super) fn on_question(&mut self, world: &World, host: usize, asked: &Asked) {
+        let Some(worker) = (0..WORKERS).find(|worker| name(*worker) == asked.document) else { return };
+        let rights = |fields: &[(String, Option<Vec<u8>>)]| Some(escrow_of(fields.first()?.1.as_deref()).ok()?.rights);
+        let (Some(before), Some(after)) = (rights(&asked.change.tests), rights(&asked.change.set)) else { return };
+        let own = world.hosts[host].replica().map(|replica| replica.id().to_string());
+        for gone in before.keys().filter(|replica| !after.contains_key(*replica) && own.as_ref() != Some(replica)) {
+            self.history.settles(worker, gone, world.disk_epoch(host));
+        }
+    }
+
     fn releases(&self, at: Place) -> u64 {
         self.releases.get(&at).copied().unwrap_or_default()
     }
@@ -95,13 +107,6 @@ impl Placements {
         self.history.acknowledged(&key)
     }
 
-    /// Starts the periodic work on rights when the process of a host starts.
-    pub(super) fn on_start(world: &mut World, host: usize) {
-        if world.plan.scenario.workload.mix.contains_key(&Kind::Place) {
-            world.begin_flow(host, None, (0..WORKERS).map(name).collect(), maintain_rights);
-        }
-    }
-
     /// A client acts on the capacity of a worker. If the client's node does not have the document of this capacity, the
     /// client creates it.
     pub(super) fn act(&mut self, world: &mut World, home: usize, transaction: &mut Transaction) {
@@ -111,9 +116,9 @@ impl Placements {
             transaction.writes.extend(address.map(|address| (address, Write::Put(Map::new()))));
             return;
         };
-        let documents = vec![name(at)];
+
         if read.escrow.limits.is_nothing() {
-            return world.begin_flow(home, None, documents, move |sim_host| async move {
+            return world.begin_flow(home, None, move |sim_host| async move {
                 let _ = Capacities::on(sim_host).limit(&worker(at), &amount(LIMIT)).await;
             });
         }
@@ -126,21 +131,21 @@ impl Placements {
             0..13 => {
                 let releases = self.releases((at, thing));
                 let flow = move |sim_host| place(sim_host, (at, thing), amounts, releases);
-                world.begin_flow(home, Some(subject), documents, flow);
+                world.begin_flow(home, Some(subject), flow);
             }
             13..18 => {
                 *self.releases.entry((at, thing)).or_default() += 1;
                 self.history.released(at, &self::thing(thing));
-                world.begin_flow(home, Some(subject), documents, move |sim_host| release(sim_host, (at, thing)));
+                world.begin_flow(home, Some(subject), move |sim_host| release(sim_host, (at, thing)));
             }
-            18 => world.begin_flow(home, None, documents, move |sim_host| give_back(sim_host, at)),
+            18 => world.begin_flow(home, None, move |sim_host| give_back(sim_host, at)),
             _ => {
                 let Some(here) = world.hosts[home].replica() else { return };
                 let rights = read.escrow.rights.keys().filter_map(|replica| replica.parse::<ReplicaId>().ok());
                 let silent = rights.filter(|replica| here.membership().liveness(&replica.node) != Liveness::Alive);
                 let silent: Vec<ReplicaId> = silent.collect();
                 if let Some(gone) = self.rng.pick(&silent).copied() {
-                    world.begin_flow(home, None, documents, move |sim_host| reclaim(sim_host, at, gone));
+                    world.begin_flow(home, None, move |sim_host| reclaim(sim_host, at, gone));
                 }
             }
         }
@@ -213,42 +218,14 @@ async fn give_back(host: SimHost, at: usize) {
     }
 }
 
-/// Tells the oracle which disk a host has when it reclaims the right of a replica. This disk may lack some placements
-/// that the replica made with this right.
-fn settle(host: &SimHost, at: usize, replica: ReplicaId) {
-    let index = host.index();
-    host.report(move |programs, world| {
-        let disk = world.disk_epoch(index);
-        programs.placements.history.settles(at, &replica.to_string(), disk);
-    });
-}
-
 /// An operator reclaims the right of a replica that seems lost. The replica may still be alive and continue to place
 /// things.
 async fn reclaim(host: SimHost, at: usize, replica: ReplicaId) {
-    settle(&host, at, replica);
     if let Ok(reclaimed) = Capacities::on(host.clone()).reclaim(&worker(at), replica).await {
         host.reached(Probe::RightReclaimed);
         if !reclaimed.settled.is_empty() {
             host.reached(Probe::PlacementSettled);
         }
-    }
-}
-
-/// Does the periodic work on the rights of a host, as the real node does in `src/node`.
-async fn maintain_rights(host: SimHost) {
-    let capacities = Capacities::on(host.clone());
-    loop {
-        for at in 0..WORKERS {
-            let Ok(read) = capacities.read(&worker(at)) else { continue };
-            let me = host.look(Replica::id);
-            let rights = read.escrow.rights.keys().filter_map(|replica| replica.parse::<ReplicaId>().ok());
-            for replica in rights.filter(|replica| replica.node == me.node && *replica != me) {
-                settle(&host, at, replica);
-            }
-            let _ = capacities.maintain(&read).await;
-        }
-        host.sleep(Duration::from_millis(500)).await;
     }
 }
 

@@ -8,8 +8,9 @@ use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::Limits;
 
 use super::fault::{Attack, Fault, FaultKind};
+use super::names::node_name;
 use super::rng::Rng;
-use super::scenario::{Expectation, Scenario};
+use super::scenario::{Cluster, Expectation, Scenario};
 
 /// A scenario with fixed faults and limits. Other random choices are made during the run.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -31,6 +32,12 @@ impl Plan {
         builder.draw_small(&LATER, &mut Rng::of(seed, "bounds"));
         builder.draw_swarm();
         builder.draw_storm();
+        if let Some(nodes) = scenario.swarm.and_then(|swarm| swarm.nodes) {
+            let mut rng = Rng::of(seed, "cluster");
+            builder.draw_members(nodes, &mut rng);
+            builder.draw_timers(&mut rng);
+            builder.draw_work(&mut rng);
+        }
         // A scenario that comes from a saved plan already has these choices.
         if builder.scenario.extra_faults.replace(false).unwrap_or(!scenario.is_about_own_program()) {
             builder.draw_hosts(&mut Rng::of(seed, "hosts"));
@@ -83,6 +90,7 @@ limits!(
     chunk_bytes chunks_unacked staged_bytes serves session_stall_ms session_resume_ms removal_records
     mesh_members group_members self_check_ms collect_ms checked_at_once incidents registers registers_max
     flush_bytes flush_ms record_bytes kept_log_bytes token_replicas away_ms voters whole_clock_rows
+    forget_ms leftovers_ms departed_ms
 );
 
 /// Sets a limit by its name. Returns `None` if there is no such limit.
@@ -202,6 +210,75 @@ impl PlanBuilder {
             at += 1 + self.rng.gap(storm.every.0 as f64);
         }
         self.scenario.faults.sort_by_key(|fault| fault.at);
+    }
+
+    /// Gives each node a role, and lets some stay away for long. The first three are permanent and may vote, and are never
+    /// lost without a replacement.
+    fn draw_members(&mut self, [least, most]: [usize; 2], rng: &mut Rng) {
+        let (scenario, nodes) = (&mut self.scenario, rng.between(least as u64, most as u64) as usize);
+        scenario.cluster.nodes = nodes;
+        for node in 3..scenario.nodes_ever() {
+            match rng.below(8) {
+                0..4 => scenario.cluster.ephemeral.push(node),
+                4..7 => scenario.cluster.non_voting.push(node),
+                _ => {}
+            }
+        }
+        scenario.cluster.previous_level.extend(rng.happens(0.5).then(|| rng.index(nodes)));
+        scenario.cluster.manual_failover = rng.happens(0.7);
+        let other = |rng: &mut Rng| Some(3 + rng.index(nodes - 3));
+        let losses = scenario.faults.iter_mut().filter(|it| matches!(it.kind, FaultKind::Vanish | FaultKind::Leave));
+        losses.for_each(|fault| fault.node = fault.node.or_else(|| other(rng)));
+        let until = scenario.workload.until.0;
+        for _ in 0..rng.between(1, 3) {
+            let kinds = [(FaultKind::Isolate, 6), (FaultKind::Crash, 1), (FaultKind::Pause, 1)];
+            let (kind, at) = (rng.weighted(&kinds).unwrap_or_default(), rng.between(until / 10, until / 2));
+            // Some return long after the last write, when the clean-ups have had their time.
+            let latest = if rng.happens(0.5) { until } else { 3 * until };
+            let (node, heal) =
+                (other(rng).filter(|_| rng.happens(0.85)), rng.between(at + until / 8, latest).max(at + 1));
+            scenario.faults.push(Fault { kind, node, at: Millis(at), heal: Some(Millis(heal)), ..Fault::default() });
+        }
+        scenario.faults.sort_by_key(|fault| fault.at);
+        let Cluster { ephemeral, non_voting, previous_level, .. } = &scenario.cluster;
+        self.drawn.push(format!("{nodes} nodes"));
+        for (role, nodes) in [("ephemeral", ephemeral), ("non-voting", non_voting), ("previous level", previous_level)]
+        {
+            self.drawn.extend(nodes.iter().map(|node| format!("{} {role}", node_name(*node))));
+        }
+    }
+
+    /// Shrinks the long timers so that they end within the run, and keeps their order.
+    fn draw_timers(&mut self, rng: &mut Rng) {
+        let (until, mut ms) = (self.scenario.workload.until.0, 0);
+        let [ephemeral, away, forget, permanent, leftovers, departed] =
+            [(3_000, 5_000), (100, until / 8), (100, until / 2), (100, 2_000), (100, 2_000), (100, 2_000)].map(
+                |(least, most)| {
+                    ms += rng.between(least, most.max(least));
+                    ms
+                },
+            );
+        let cluster = &mut self.scenario.cluster;
+        cluster.ephemeral_expire_after = (!cluster.ephemeral.is_empty()).then_some(Millis(ephemeral));
+        cluster.expire_after = Some(Millis(permanent));
+        self.drawn.push(format!("members expire after {ephemeral} or {permanent} ms"));
+        for (name, ms) in
+            [("away_ms", away), ("forget_ms", forget), ("leftovers_ms", leftovers), ("departed_ms", departed)]
+        {
+            self.lower(name, ms);
+        }
+    }
+
+    /// Keeps about half of the kinds of work. With all of them, each would be too rare to meet a fault.
+    fn draw_work(&mut self, rng: &mut Rng) {
+        let mix = &mut self.scenario.workload.mix;
+        let kept: BTreeMap<_, _> =
+            mix.iter().filter(|_| rng.happens(0.5)).map(|(kind, weight)| (*kind, *weight)).collect();
+        if !kept.is_empty() {
+            *mix = kept;
+        }
+        self.drawn.retain(|choice| !choice.starts_with("no write"));
+        self.drawn.push(format!("only {}", Vec::from_iter(mix.keys().map(ToString::to_string)).join(" ")));
     }
 
     /// Adds faults to some runs of every scenario: a clock jumps, or a host is replaced. Half of the runs have a low

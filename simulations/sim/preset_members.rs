@@ -45,7 +45,12 @@ impl World {
     }
 
     fn preset_bystander(&mut self) {
-        self.run_earlier(vec![(format!("members/{}", self.node_id("bystander")), joined("bystander"))]);
+        let mut fields = joined("bystander");
+        // It must not open the gate for the others.
+        if !self.plan.scenario.cluster.previous_level.is_empty() {
+            (fields[LEVEL], fields[OPENED]) = (json!(FEATURE_LEVEL - 1), json!(FEATURE_LEVEL - 1));
+        }
+        self.run_earlier(vec![(format!("members/{}", self.node_id("bystander")), fields)]);
     }
 
     fn start_vms(&mut self, replica: &mut Replica) {

@@ -1,7 +1,7 @@
 //! Probes count events that should happen in some runs. If an event is missing from all runs, the simulation does not
 //! test this case.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 macro_rules! probes {
     ($($variant:ident, $name:literal;)*) => {
@@ -171,18 +171,105 @@ probes! {
     IndexDeclared, "an index that a schema declares is compared with a full scan";
     IndexBehind, "an index is behind, and searches cannot use it";
     Overruled, "the ledger contains an overruled value";
+    Written, "a client writes a document";
+    ClientAtNonVoter, "a client uses a member that does not vote";
+    ClientAtEphemeral, "a client uses an ephemeral member";
+    ClientAtPreviousLevel, "a client uses a member with the previous feature level";
+    Restarted, "a node starts again";
+    Resumed, "a paused node continues";
+    CacheAsked, "a client uses the cache";
+    WorkerChanged, "a client changes a worker";
+    DocumentExpired, "a document expires after its time to live";
+    ExpiredFreed, "an expired document is freed";
+    LostEditFreed, "an edit that has lost against a deletion is freed";
+    RemovedSharesFreed, "the record of removed increments is freed";
+    KeyForgotten, "an old idempotency key is deleted";
+    TaskDeleted, "a finished task is deleted after its retention";
+    SilentWorkerRemoved, "an automatic worker is removed after a long silence";
+    DepartedRemoved, "what a former member has left behind is removed";
+    KnowledgeChanged, "a client changes a statement, or a decision about two";
+    DisputeDeleted, "a needless conflict between two statements is deleted";
+    ReplacementWithdrawn, "a replacement is deleted after its decision was taken back";
+    VectorDeleted, "the vector of a deleted observation is deleted";
+    NothingLeft, "a run ends with nothing left over";
 }
+
+/// The features whose meetings are counted, each with the probes that show it at work. Two features *meet* in a run if
+/// both are at work within the same [`MEETING_US`], before the faults have ended.
+pub const FEATURES: [(&str, &[Probe]); 29] = {
+    use Probe::*;
+    [
+        ("documents", &[Written]),
+        ("merges", &[MergeJudged]),
+        ("conflicts", &[Conflict]),
+        ("time to live", &[DocumentExpired]),
+        ("idempotency", &[KeyForgotten, RepeatRecognised]),
+        ("locks", &[Decided]),
+        ("quorum fields", &[FieldDecided]),
+        ("tasks", &[TaskClaimed, TaskLapsed, TaskDeleted]),
+        ("VMs", &[VmRuns, VmRenewed]),
+        ("capacity", &[Placed]),
+        ("workers", &[WorkerChanged, AssignedByMetric]),
+        ("messages", &[MessageReceived]),
+        ("cache", &[CacheAsked]),
+        ("knowledge", &[KnowledgeChanged]),
+        ("services", &[ServiceShown, BreakerOpened, BreakerClosed]),
+        ("instances", &[InstanceTakenOut, InstanceReturned, InstanceRestarted]),
+        ("non-voter", &[ClientAtNonVoter]),
+        ("ephemeral", &[ClientAtEphemeral]),
+        ("previous level", &[ClientAtPreviousLevel]),
+        ("partition", &[Partitioned]),
+        ("restart", &[Restarted]),
+        ("pause", &[Resumed]),
+        ("failing disk", &[StorageFailed]),
+        ("wrong clock", &[Skewed, ClockBehind]),
+        ("expiry", &[MemberExpired]),
+        ("return", &[CameBack]),
+        ("eviction", &[Evicted]),
+        ("new voters", &[VotersChanged]),
+        ("clean-up", &[ExpiredFreed, LostEditFreed, RemovedSharesFreed, DepartedRemoved]),
+    ]
+};
+
+/// See [`FEATURES`].
+pub const MEETING_US: u64 = 5_000_000;
 
 /// How often each event happened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Probes {
     counts: BTreeMap<Probe, u64>,
+    /// For two positions in [`FEATURES`], the higher one first: the number of runs in which they met.
+    meetings: BTreeMap<(usize, usize), u64>,
+    /// The number of the present interval of [`MEETING_US`], and the probes that were reached in it.
+    interval: (u64, BTreeSet<Probe>),
+    has_stopped: bool,
 }
 
 impl Probes {
     /// Counts one occurrence.
     pub fn reached(&mut self, probe: Probe) {
         *self.counts.entry(probe).or_default() += 1;
+        self.interval.1.insert(probe);
+    }
+
+    pub(super) fn set_time(&mut self, now_us: u64) {
+        if now_us / MEETING_US != self.interval.0 && !self.has_stopped {
+            let (_, reached) = std::mem::replace(&mut self.interval, (now_us / MEETING_US, BTreeSet::new()));
+            let at_work = (0..FEATURES.len()).filter(|at| FEATURES[*at].1.iter().any(|probe| reached.contains(probe)));
+            let pairs = at_work.clone().flat_map(|a| at_work.clone().take_while(move |b| *b < a).map(move |b| (a, b)));
+            self.meetings.extend(pairs.map(|pair| (pair, 1)));
+        }
+    }
+
+    pub(super) fn stop_counting_meetings(&mut self) {
+        self.set_time(u64::MAX);
+        self.has_stopped = true;
+    }
+
+    /// For each of the [`FEATURES`], the number of runs in which it met each earlier one.
+    pub fn meetings(&self) -> Vec<Vec<u64>> {
+        let runs = |pair| self.meetings.get(&pair).copied().unwrap_or_default();
+        (0..FEATURES.len()).map(|a| (0..a).map(|b| runs((a, b))).collect()).collect()
     }
 
     /// Counts one occurrence if `holds` is true.
@@ -201,6 +288,9 @@ impl Probes {
     pub fn add(&mut self, other: &Probes) {
         for (probe, count) in &other.counts {
             *self.counts.entry(*probe).or_default() += count;
+        }
+        for (pair, runs) in &other.meetings {
+            *self.meetings.entry(*pair).or_default() += runs;
         }
     }
 

@@ -5,10 +5,10 @@ use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::hooks::{Hooks, Mutant};
 use folkmoot_core::engine::rows::persist::DiskWrite;
-use folkmoot_core::engine::{Awaited, Config, Expiry, Input, LoadError, Loaded, Replica, Ticket};
+use folkmoot_core::engine::{Awaited, Config, Input, LoadError, Loaded, Replica, Ticket};
 
 use super::disk::{Damage, DiskFault};
-use super::driver::Driver;
+use super::driver::{Driver, WATCH_US};
 use super::flows::SimHost;
 use super::host::{Host, Lent, Process};
 use super::oracle::durability;
@@ -29,7 +29,8 @@ const REPLACE_VOTERS_AFTER_MS: u64 = 2_000;
 impl World {
     pub(super) fn add_host(&mut self) -> usize {
         let index = self.hosts.len();
-        self.hosts.push(Host::new(index, self.node_id(&format!("node {index}"))));
+        let is_behind = self.plan.scenario.cluster.previous_level.contains(&index);
+        self.hosts.push(Host { is_behind, ..Host::new(index, self.node_id(&format!("node {index}"))) });
         index
     }
 
@@ -54,7 +55,7 @@ impl World {
         {
             incarnation = last.incarnation.0;
         }
-        let after_ms = self.plan.scenario.cluster.expire_after.map_or(Expiry::PERMANENT.after_ms, |after| after.0);
+        let hooks = self.hooks().with_levels_behind(self.hosts[host].is_behind.into());
         Config {
             name: self.hosts[host].name.clone(),
             incarnation: Incarnation(incarnation),
@@ -64,11 +65,11 @@ impl World {
             disk_id: self.hosts[host].disk.id,
             max_clock_skew_ms: 500,
             replace_voters_after_ms: REPLACE_VOTERS_AFTER_MS,
-            expiry: Expiry { after_ms, ..Expiry::PERMANENT },
+            expiry: self.plan.scenario.cluster.expiry(host),
             region: self.network.region(host).to_owned(),
             software: "simulated".into(),
             limits: self.limits,
-            hooks: self.hooks().with_indexes(if self.is_large() { &[] } else { super::oracle::indexes::EXTRA }),
+            hooks: hooks.with_indexes(if self.is_large() { &[] } else { super::oracle::indexes::EXTRA }),
             custom_resolvers: folkmoot_core::conflict::CustomResolvers::default(),
         }
     }
@@ -139,9 +140,14 @@ impl Driver {
     /// Starts the process of a node from the contents of its disk.
     pub(super) fn start(&mut self, host: usize) {
         let world = &mut self.world;
-        if world.hosts[host].process.is_some() {
+        if world.hosts[host].process.is_some() || world.hosts[host].has_vanished {
             return;
         }
+        // Some restarts are upgrades.
+        if world.hosts[host].is_behind && world.hosts[host].generation > 0 && world.rng.happens(0.5) {
+            world.hosts[host].is_behind = false;
+        }
+        world.probes.reached_if(Probe::Restarted, world.hosts[host].generation > 0);
         let loaded = match world.load(host) {
             Ok(loaded) => match loaded.discarded(&world.hosts[host].node) {
                 None => loaded,
@@ -180,7 +186,7 @@ impl Driver {
         world.record_verdict(host, verdict);
         let id = replica.id();
         let removed_entries = RemovedEntries::default();
-        let sim_host = SimHost::new(host, world.hosts[host].generation, now);
+        let sim_host = SimHost::new(host, world.hosts[host].generation, world.hosts[host].notes.clone());
         let (replica, history) = (Lent::new(replica), world.open_history(host));
         let process = Process {
             replica,
@@ -191,12 +197,14 @@ impl Driver {
             shadow,
             thaw: None,
             removed_entries,
+            watched: Default::default(),
             index_scan: Default::default(),
             tick_us: 0,
             waiting: Vec::new(),
         };
         world.hosts[host].process = Some(process);
         world.update_attributes(host);
+        world.due_at(host, world.now_us + WATCH_US, Due::Watch);
         world.happened(host, None, What::Start, u64::from(id.incarnation.0[0]), || format!("starts as {id:?}"));
         // After a rebuild or a rollback, the archive has ops that the store lacks. They must not show.
         world.ask_past(host, HybridTime::MAX);
@@ -207,20 +215,13 @@ impl Driver {
     /// Announces a new process to the other nodes. The very first process also writes the schema.
     fn begin_work(&mut self, host: usize) {
         self.flush(host);
-        self.announce(host);
+        self.lend(host, None, SimHost::announce);
         if host == 0 && self.world.hosts[0].generation == 1 {
             if self.world.plan.scenario.has_workload() {
                 self.write(0, &super::workload::schemas(&self.world.plan.scenario.workload));
             }
             self.write_setup();
         }
-    }
-
-    pub(super) fn announce(&mut self, host: usize) {
-        let member = format!("members/{}", self.world.hosts[host].node);
-        self.locally(host, &[member], |replica, now| {
-            let _ = replica.announce_self(&[], "", now);
-        });
     }
 
     /// Kills the process. If `power` is true, the power fails too, so an unfinished disk write may be lost.

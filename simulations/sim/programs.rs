@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use folkmoot_core::engine::paxos::{QuorumReply, QuorumRequestId, QuorumResult};
+use folkmoot_core::engine::paxos::{FieldsOutcome, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult};
 use folkmoot_fleet::{capacity, tasks, vms};
 
 use super::acting::Acting;
@@ -17,9 +17,11 @@ use super::instances::Instances;
 use super::leased::Leased;
 use super::locks::Locks;
 use super::oracle::Verdict;
-use super::oracle::decisions::Asked;
+use super::oracle::counter::check_tally;
 use super::placements::Placements;
-use super::quorum_requests::Question;
+use super::probe::Probe;
+use super::quorum_requests::{FlowQuestion, Question};
+use super::retention::Retention;
 use super::services::Services;
 use super::tasks::Tasks;
 use super::vms::Vms;
@@ -36,6 +38,7 @@ pub(super) struct Programs {
     pub leased: Leased,
     pub locks: Locks,
     pub placements: Placements,
+    pub retention: Retention,
     pub services: Services,
     pub tasks: Tasks,
     pub vms: Vms,
@@ -53,6 +56,7 @@ impl Programs {
             leased: Leased::default(),
             locks: Locks::new(seed),
             placements: Placements::new(seed),
+            retention: Retention::new(seed),
             services: Services::new(seed, nodes),
             tasks: Tasks::new(seed),
             vms: Vms::new(seed),
@@ -61,23 +65,46 @@ impl Programs {
 
     /// Starts the workflows that run as long as the process of a host.
     pub fn on_start(&mut self, world: &mut World, host: usize) {
+        let memory = self.caches.on_start(host);
+        Retention::start_upkeep(world, host, memory);
         Vms::on_start(world, host);
-        Placements::on_start(world, host);
         Acting::on_start(world, host);
         self.services.on_start(world, host);
-        self.caches.on_start(world, host);
+
         self.instances.on_start(world, host);
         self.leased.on_start(world, host);
     }
 
     /// Checks the documents that have changed at a host.
     pub fn on_changed(&mut self, world: &mut World, host: usize, names: &[Arc<str>]) {
+        let tallies = |replica| names.iter().try_for_each(|name| check_tally(replica, name));
+        world.record_verdict(host, world.hosts[host].replica().map_or(Ok(()), tallies));
         Placements::on_changed(world, host, names);
         self.evictions.on_changed(world, host, names);
+        self.retention.on_changed(world, host, names);
         self.vms.on_changed(world, host, names);
         self.services.on_changed(world, host, names);
         self.instances.on_changed(world, host, names);
         self.acting.on_changed(world, host, names);
+    }
+
+    /// Notes what a workflow at this host asks the voters.
+    pub fn question(
+        &mut self,
+        world: &World,
+        host: usize,
+        subject: String,
+        name: String,
+        request: QuorumRequest,
+    ) -> Question {
+        let asked = match request {
+            QuorumRequest::Fields(change) => Some(world.decided.asks(&name, change)),
+            _ => None,
+        };
+        asked.iter().for_each(|asked| self.placements.on_question(world, host, asked));
+        let voters = || world.hosts[host].replica()?.ballots().voters().cloned();
+        let eviction = name.strip_prefix("members/").and_then(|id| Some((id.parse().ok()?, voters())));
+        Question::Flow(FlowQuestion { subject, name, asked, eviction }.into())
     }
 
     /// Passes the answer of a node to the program that asked.
@@ -95,9 +122,8 @@ impl Programs {
                 self.decisions.on_answer(world, host, (client, document), &asked, outcome);
             }
             Question::Fence(replica, next) => self.fences.on_answer(world, replica, next, outcome),
-            Question::Eviction(attempt) => self.evictions.on_answer(world, *attempt, outcome, &self.locks.history),
-            Question::Flow(name, asked) => {
-                let verdict = self.check_answer(world, &name, asked.as_deref(), &outcome);
+            Question::Flow(question) => {
+                let verdict = self.check_answer(world, *question, &outcome);
                 world.record_verdict(host, verdict);
                 if let Some(process) = &world.hosts[host].process {
                     process.sim_host.answered(id, outcome);
@@ -108,13 +134,11 @@ impl Programs {
     }
 
     /// Checks the answer that a workflow gets.
-    fn check_answer(
-        &mut self,
-        world: &mut World,
-        name: &str,
-        asked: Option<&Asked>,
-        outcome: &QuorumResult,
-    ) -> Verdict {
+    fn check_answer(&mut self, world: &mut World, question: FlowQuestion, outcome: &QuorumResult) -> Verdict {
+        let (name, asked) = (question.name.as_str(), question.asked.as_ref());
+        if let Some((eviction, asked)) = question.eviction.zip(asked) {
+            self.evictions.on_answer(world, eviction, asked, outcome, &self.locks.history)?;
+        }
         let collection = name.split('/').next();
         match (outcome, asked) {
             (Ok(QuorumReply::Lock(verdict)), _) if collection == Some(vms::COLLECTION) => {
@@ -122,6 +146,16 @@ impl Programs {
             }
             (Ok(QuorumReply::Fields(verdict)), Some(asked)) => {
                 world.decided.answered(asked, verdict)?;
+                if question.subject == "leases"
+                    && verdict.outcome == FieldsOutcome::Done
+                    && !asked.change.set.is_empty()
+                {
+                    world.probes.reached(if collection == Some(vms::COLLECTION) {
+                        Probe::VmLapsed
+                    } else {
+                        Probe::TaskLapsed
+                    });
+                }
                 match collection {
                     Some(vms::COLLECTION) => self.vms.history.decided(name, &verdict.guard),
                     Some(tasks::COLLECTION) => self.tasks.decided(name, &verdict.guard, &world.decided),

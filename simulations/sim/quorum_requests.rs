@@ -1,12 +1,12 @@
 //! Records each request to the voters, and passes its result to the right handler.
 
-use folkmoot_core::clock::ReplicaId;
+use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::engine::members::fence::FenceState;
 use folkmoot_core::engine::paxos::lock::LockChange;
-use folkmoot_core::engine::paxos::{FieldsChange, QuorumRequestId, QuorumResult};
+use folkmoot_core::engine::paxos::{FieldsChange, QuorumRequestId, QuorumResult, Voters};
 
 use super::driver::Driver;
-use super::evictions::Attempt;
+
 use super::locks;
 use super::oracle::decisions::Asked;
 use super::trace::What;
@@ -21,10 +21,19 @@ pub(super) enum Question {
     Decision { client: usize, document: usize, asked: Box<Asked> },
     /// A client sets the fence of a replica to the given state. With `None`, the client only reads the fence.
     Fence(ReplicaId, Option<FenceState>),
-    /// An operator asks to evict a member.
-    Eviction(Box<Attempt>),
-    /// A workflow asks about the named register. The second value is set if the question is about decided fields.
-    Flow(String, Option<Box<Asked>>),
+    /// A workflow asks about a register.
+    Flow(Box<FlowQuestion>),
+}
+
+#[derive(Debug)]
+pub(super) struct FlowQuestion {
+    /// The subject of the workflow, or empty.
+    pub subject: String,
+    pub name: String,
+    /// Set if the question is about decided fields.
+    pub asked: Option<Asked>,
+    /// Set for an eviction: the member, and the voters that the node knew when it asked.
+    pub eviction: Option<(NodeId, Option<Voters>)>,
 }
 
 /// A question that a client wants its node to ask the voters.
@@ -74,7 +83,7 @@ impl Driver {
     pub(super) fn on_answer(&mut self, host: usize, id: QuorumRequestId, outcome: QuorumResult) {
         let world = &mut self.world;
         let Some(question) = world.asked.remove(&(host, world.hosts[host].generation, id)) else { return };
-        if !matches!(question, Question::Eviction(_)) {
+        if !matches!(&question, Question::Flow(flow) if flow.eviction.is_some()) {
             self.expectations.on_answer(world, host, &outcome);
         }
         self.programs.on_answer(world, host, id, question, outcome);

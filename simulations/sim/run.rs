@@ -1,5 +1,5 @@
-//! Runs a seed in two phases, called acts. In the first act, the faults happen. In the second act, all faults are
-//! healed, and the nodes must agree before a deadline.
+//! Runs a seed in three phases, called acts. In the first act, the faults happen. In the second act, all faults are
+//! healed, and the nodes must agree before a deadline. In the third act, the data is deleted: see [`closing`](super::closing).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -123,17 +123,23 @@ fn run_acts(plan: Plan, options: RunOptions, progress: &dyn Fn(u64)) -> RunOutco
     driver.expectations.on_calm(&mut driver.world);
     driver.programs.leased.check_on_calm(&mut driver.world);
     if driver.world.finding.is_some() {
-        return simulation.driver.world.outcome(None);
+        let metrics = driver.world.metrics();
+        return simulation.driver.world.outcome(None, metrics);
     }
+    driver.world.probes.stop_counting_meetings();
     simulation.faults.heal_all(driver);
     let converged_us = simulation.second_act(hurt_us);
-    simulation.driver.world.outcome(converged_us)
+    let metrics = simulation.driver.world.metrics();
+    if converged_us.is_some() {
+        simulation.third_act();
+    }
+    simulation.driver.world.outcome(converged_us, metrics)
 }
 
 impl World {
-    fn outcome(mut self, converged_us: Option<u64>) -> RunOutcome {
+    fn outcome(mut self, converged_us: Option<u64>, metrics: RunMetrics) -> RunOutcome {
         self.probes.reached_if(Probe::AckUnknown, self.promises.unknown > 0);
-        let (hash, metrics, story) = (self.trace.hash(), self.metrics(), self.story());
+        let (hash, story) = (self.trace.hash(), self.story());
         let (entries, dropped) = self.trace.into_entries();
         RunOutcome {
             seed: self.plan.seed,
@@ -170,6 +176,8 @@ impl Simulation {
         let converged_us = world.now_us - healed_us;
         self.check_members();
         self.check_voters();
+        self.check_views();
+        self.driver.undrain_all();
         self.decide_at_end();
         self.read_decisions_at_end();
         self.end_all_tasks();
@@ -235,7 +243,7 @@ impl Simulation {
         }
         let in_use: Vec<_> = stayers.iter().map(|host| world.disk_epoch(*host)).collect();
         self.clients.repeats.check_at_end(world, &in_use);
-        self.clients.laws.check_at_end(world);
+        self.clients.laws.check_at_end(world, &self.driver.programs.retention);
         for host in stayers {
             self.driver.world.collect_probes(host);
             let Some(process) = &self.driver.world.hosts[host].process else { continue };

@@ -7,6 +7,7 @@ use folkmoot_core::clock::Millis;
 use folkmoot_core::document::Schema;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::toml::check_toml;
+use folkmoot_core::engine::Expiry;
 use folkmoot_fleet::capacity::Amounts;
 use serde::{Deserialize, Serialize, Serializer};
 use toml::de::{DeTable, DeValue};
@@ -111,9 +112,18 @@ pub struct Cluster {
     /// The nodes that have the setting `vote = off`.
     #[serde(skip_serializing_if = "Vec::is_empty", with = "names")]
     pub non_voting: Vec<usize>,
-    /// The setting `expire_after` of all nodes.
+    /// The nodes that are ephemeral.
+    #[serde(skip_serializing_if = "Vec::is_empty", with = "names")]
+    pub ephemeral: Vec<usize>,
+    /// The nodes that begin with the previous feature level. A restart may upgrade them.
+    #[serde(skip_serializing_if = "Vec::is_empty", with = "names")]
+    pub previous_level: Vec<usize>,
+    /// The setting `expire_after` of the permanent nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expire_after: Option<Millis>,
+    /// The same setting of the ephemeral nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ephemeral_expire_after: Option<Millis>,
     /// If true, supervisors run the VMs of the workload, and operators change their failover.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub manual_failover: bool,
@@ -288,6 +298,20 @@ pub enum Over {
 pub struct Swarm {
     /// The probability that a feature is turned off, from 0 to 1.
     pub disable_p: f64,
+    /// The least and the greatest number of nodes. With it, the seed draws the whole cluster: the roles of its members,
+    /// their long absences, the timers, and a few kinds of work.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<[usize; 2]>,
+}
+
+impl Cluster {
+    pub(super) fn expiry(&self, node: usize) -> Expiry {
+        let (default, after) = match self.ephemeral.contains(&node) {
+            true => (Expiry::EPHEMERAL, self.ephemeral_expire_after),
+            false => (Expiry::PERMANENT, self.expire_after),
+        };
+        Expiry { after_ms: after.map_or(default.after_ms, |after| after.0), ..default }
+    }
 }
 
 impl Default for Cluster {
@@ -302,7 +326,10 @@ impl Default for Cluster {
             earlier_starts: 0,
             ageing: None,
             non_voting: Vec::new(),
+            ephemeral: Vec::new(),
+            previous_level: Vec::new(),
             expire_after: None,
+            ephemeral_expire_after: None,
             manual_failover: false,
         }
     }

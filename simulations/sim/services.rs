@@ -115,12 +115,12 @@ impl Services {
             return;
         }
         let end = Duration::from_micros(world.hosts[host].clock.now(workload.until.us()).mono_us);
-        let documents = self.mocks.iter().map(|mock| mock.address.to_string()).collect();
-        world.begin_flow(host, None, documents, move |sim_host| async move {
+
+        world.begin_flow(host, None, move |sim_host| async move {
             let checks = services::monitor(sim_host.clone(), MockProber(sim_host.clone()));
             let _ = either(sim_host.sleep_until(end), checks).await;
         });
-        world.begin_flow(host, None, Vec::new(), move |sim_host| async move {
+        world.begin_flow(host, None, move |sim_host| async move {
             let _ = either(sim_host.sleep_until(end), look(sim_host.clone())).await;
         });
     }

@@ -10,7 +10,7 @@ use folkmoot_core::clock::Millis;
 use super::oracle::Finding;
 use super::plan::Plan;
 use super::run::{RunOptions, run_plan};
-use super::scenario::Scenario;
+use super::scenario::{Cluster, Scenario};
 use super::workload::Kind;
 
 /// Maximum number of runs for one search.
@@ -167,7 +167,8 @@ impl Shrinker<'_> {
             && self.try_change(|scenario| {
                 scenario.cluster.nodes -= 1;
                 let gone = scenario.cluster.nodes;
-                scenario.cluster.non_voting.retain(|node| *node < gone);
+                let Cluster { non_voting, ephemeral, previous_level, .. } = &mut scenario.cluster;
+                [non_voting, ephemeral, previous_level].into_iter().for_each(|nodes| nodes.retain(|node| *node < gone));
                 scenario.network.behind_nat.retain(|node| *node < gone);
                 scenario
                     .faults

@@ -91,10 +91,6 @@ impl Simulation {
             Next::Fault { fault } => self.faults.begin(&mut self.driver, fault),
             Next::Heal { fault } => self.faults.end(&mut self.driver, fault),
             Next::Step { fault, step } => self.faults.step(&mut self.driver, fault, step),
-            Next::EvictLost { fault, host, lost } => {
-                let request = self.driver.programs.evictions.evict_lost(&mut self.driver.world, fault, host, lost);
-                self.driver.ask(request);
-            }
             Next::Image { fault } => self.faults.take_image(&mut self.driver.world, fault),
             Next::Attack { host } => self.driver.attack(host),
             Next::Due { host, generation, due } if self.driver.world.hosts[host].generation == generation => {

@@ -95,7 +95,7 @@ impl Tasks {
         self.resources.held("tasks", task, &guard.lock)
     }
 
-    /// Lets a client take one random action: create a task, work on a task, change a task, or run `look_after`.
+    /// Lets a client take one random action: create a task, work on a task, change a task, or retry one.
     pub(super) fn act(&mut self, world: &mut World, home: usize, client: usize, transaction: &mut Transaction) {
         let now_ms = world.now(home).wall_ms;
         if self.made == 0 || self.made < TASKS_MAX && self.rng.happens(0.15) {
@@ -111,7 +111,11 @@ impl Tasks {
                 let wanted = open && self.rng.happens(0.3);
                 transaction.writes.extend(Address::parse(&name(task)).ok().filter(|_| wanted).map(|at| (at, edit)));
             }
-            1..5 => world.begin_flow(home, None, vec![name(task)], move |sim_host| look_after(sim_host, task)),
+            1..5 if task_at(world, home, task).is_some_and(|task| task.state == TaskState::Failed) => {
+                world.begin_flow(home, None, move |sim_host| async move {
+                    _ = Workflows::on(sim_host).retry(&id(task)).await
+                })
+            }
             _ => {
                 let task = Some(task).filter(|_| self.rng.happens(0.5));
                 let shift = self.shift(client, task);
@@ -130,18 +134,15 @@ impl Tasks {
     }
 
     fn begin_shift(world: &mut World, home: usize, shift: Shift) {
-        let documents = match shift.task {
-            Some(task) => vec![name(task)],
-            None => (0..TASKS_MAX).map(name).collect(),
-        };
         // At each host, a client works on one task at a time.
-        world.begin_flow(home, Some(format!("client-{}", shift.client)), documents, |sim_host| work(sim_host, shift));
+        world.begin_flow(home, Some(format!("client-{}", shift.client)), |sim_host| work(sim_host, shift));
     }
 
     fn end_task(world: &mut World, home: usize, task: usize) {
         let is_free = |task: Task| task.state == TaskState::Pending && !task.cancel;
+        // The voters take back or cancel the other tasks.
         if !task_at(world, home, task).is_some_and(is_free) {
-            return world.begin_flow(home, None, vec![name(task)], move |sim_host| look_after(sim_host, task));
+            return;
         }
         // Use a separate client for each task, because a client works on one task at a time.
         let (client, end) = (usize::MAX - task, Ended::Done { result: Json::Null });
@@ -201,26 +202,6 @@ async fn end(host: &SimHost, id: &str, token: u64, ended: Ended) {
             Err(_) => return,
         }
     }
-}
-
-/// Handles a task without claiming it. Depending on its state, the task is discarded, taken back or retried.
-async fn look_after(host: SimHost, task: usize) {
-    let tasks = Workflows::on(host.clone());
-    let Ok(now) = tasks.get(&id(task)) else { return };
-    let _ = match now.state {
-        TaskState::Pending if now.cancel => tasks.discard(&id(task)).await,
-        // On a real node, a voter takes a task back after the lease has run out. This call fails while the lease is
-        // still valid.
-        TaskState::Claimed | TaskState::Running => {
-            let taken = tasks.take_back(&id(task)).await;
-            if taken.is_ok() {
-                host.reached(Probe::TaskLapsed);
-            }
-            taken
-        }
-        TaskState::Failed => tasks.retry(&id(task)).await,
-        _ => return,
-    };
 }
 
 impl Simulation {

@@ -343,8 +343,36 @@ fn planted_bugs_of_the_services_are_found() {
 
 #[test]
 #[ignore = "slow: tries many seeds"]
-fn planted_bugs_of_expiry_and_manual_failover_are_found() {
-    check_found("members-expire", Mutant::ExpiredByMinority, "expiry");
+fn the_whole_node_finds_faults_where_features_meet() {
+    let (scenario, bugs) = (
+        scenario("whole-node"),
+        [
+            (Mutant::ReturningHostForgotten, "retention"),
+            (Mutant::LeaseGuessed, "views"),
+            (Mutant::ManualMovesAfterCrash, "vms"),
+            (Mutant::ExpiredByMinority, "expiry"),
+        ],
+    );
+    for_each(&bugs, |&(mutant, oracle)| {
+        let mut findings = (1..=SEEDS_MAX).filter_map(|seed| run(&scenario, seed, with(mutant)).finding);
+        assert!(findings.any(|finding| finding.oracle == oracle), "{}", mutant.name());
+    });
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
+fn each_two_features_meet_in_the_whole_node() {
+    let mut probes = Probes::default();
+    let have_all_met = (1..=2 * SEEDS_MAX).any(|seed| {
+        probes.add(&passed("whole-node", seed).probes);
+        !probes.meetings().concat().contains(&0)
+    });
+    assert!(have_all_met, "{:?}", probes.meetings());
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
+fn planted_bugs_of_manual_failover_are_found() {
     for mutant in [Mutant::ManualTakenOver, Mutant::AutoAtOnce] {
         check_found("vms-outlive-the-quorum", mutant, "vms");
     }

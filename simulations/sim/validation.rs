@@ -116,6 +116,9 @@ impl Scenario {
             let cause = format!("the lease of a contest must be at least {CONTEST_LEASE_MIN}");
             require(contest.lease >= CONTEST_LEASE_MIN, "contest.lease", cause)?;
         }
+        let is_range = |[least, most]: [usize; 2]| (self.cluster.nodes.max(4)..=most).contains(&least) && most <= 32;
+        let cause = "`nodes` must be [least, most], from 4 to 32, and no less than `nodes` in [cluster]";
+        require(self.swarm.and_then(|swarm| swarm.nodes).is_none_or(is_range), "swarm.nodes", cause)?;
         let is_probability = self.swarm.is_none_or(|swarm| (0.0..=1.0).contains(&swarm.disable_p));
         require(is_probability, "swarm.disable_p", "`disable_p` must be a probability from 0 to 1")
     }
@@ -144,6 +147,14 @@ impl Scenario {
         )?;
         require(cluster.leased_vms <= 100_000, "cluster.leased_vms", "a cluster has at most 100,000 leased VMs")?;
         check_nodes(&cluster.non_voting, self.nodes_ever(), "cluster.non_voting")?;
+        check_nodes(&cluster.ephemeral, self.nodes_ever(), "cluster.ephemeral")?;
+        check_nodes(&cluster.previous_level, self.nodes_ever(), "cluster.previous_level")?;
+        let cause = "`ephemeral_expire_after` needs a node in `ephemeral`";
+        require(
+            cluster.ephemeral_expire_after.is_none() || !cluster.ephemeral.is_empty(),
+            "cluster.ephemeral_expire_after",
+            cause,
+        )?;
         require(is_range(self.disk.sync_ms), "disk.sync_ms", "`sync_ms` must be [least, most], and at most 60000")
     }
 
@@ -221,8 +232,11 @@ impl Scenario {
         let has_heal = expect.after != Some(After::Heal) || !self.faults.is_empty() || self.storm.is_some();
         require(has_heal, "after", "this scenario has no fault that could heal: remove `after`")?;
         require(is_alert || expect.kind.is_none(), "kind", "only `alert` can have `kind`")?;
-        let is_suitable =
-            |node: &usize| !self.cluster.non_voting.contains(node) && !self.network.behind_nat.contains(node);
+        let is_suitable = |node: &usize| {
+            ![&self.cluster.non_voting, &self.cluster.ephemeral, &self.network.behind_nat]
+                .iter()
+                .any(|it| it.contains(node))
+        };
         let can_choose =
             expect.oracle != Expectation::Voters || (0..self.nodes_ever()).filter(is_suitable).count() >= 3;
         require(can_choose, "oracle", "`voters` needs at least 3 nodes that may vote and are not behind NAT")

@@ -8,19 +8,21 @@ use std::time::Duration;
 
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
+use folkmoot_core::engine::paxos::QuorumError;
 use folkmoot_fleet::capacity::{Amounts, Capacities};
-use folkmoot_fleet::deciding::read_decided;
+use folkmoot_fleet::deciding::{DecideError, read_decided};
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::{LeaseKeeper, read_lock};
 use folkmoot_fleet::vms::{
-    COLLECTION, FailoverMode, Power, Vm, VmCaller, VmRenewer, VmSpec, Vms as Workflows, fields_of,
+    COLLECTION, FailoverMode, Power, Vm, VmCaller, VmError, VmRenewer, VmSpec, Vms as Workflows, fields_of,
 };
 use folkmoot_fleet::{Host, capacity};
 use serde_json::Map;
 
 use super::driver::Driver;
 use super::flows::SimHost;
-use super::oracle::vms::History;
+use super::names::node_name as worker;
+use super::oracle::vms::{History, Pins};
 use super::oracle::wrong;
 use super::probe::Probe;
 use super::rng::Rng;
@@ -49,6 +51,7 @@ pub struct Vms {
     /// check stops each VM as soon as the VM runs.
     closing: Option<BTreeSet<usize>>,
     pub history: History,
+    pins: Pins,
 }
 
 /// A host that runs a VM.
@@ -67,11 +70,6 @@ fn id(vm: usize) -> String {
 
 fn name(vm: usize) -> String {
     format!("{COLLECTION}/v{vm}")
-}
-
-/// The worker of a host.
-fn worker(host: usize) -> String {
-    format!("h{host}")
 }
 
 fn room_of(host: usize) -> String {
@@ -98,8 +96,8 @@ impl Vms {
     /// Starts the worker of a host, together with its process.
     pub(super) fn on_start(world: &mut World, host: usize) {
         if world.plan.scenario.workload.mix.contains_key(&Kind::Vm) {
-            let (documents, caller) = ((0..VMS_MAX).map(name).chain([room_of(host)]).collect(), caller_in(world));
-            world.begin_flow(host, None, documents, move |sim_host| tidy(sim_host, caller));
+            let caller = caller_in(world);
+            world.begin_flow(host, None, move |sim_host| tidy(sim_host, caller));
         }
     }
 
@@ -120,7 +118,7 @@ impl Vms {
         match self.rng.below(20) {
             0 => Self::offer_room(world, home, transaction),
             1 => Self::stop_with_invented_token(world, place, &to),
-            2..5 if world.plan.scenario.cluster.manual_failover => Self::change_failover(world, place, draw < 6),
+            2..5 if world.plan.scenario.cluster.manual_failover => self.change_failover(world, place, draw < 6),
             _ => return self.operate(world, place, draw, to),
         }
         None
@@ -134,10 +132,10 @@ impl Vms {
             Some(_) if world.plan.scenario.cluster.manual_failover && self.rng.happens(0.8) => {}
             Some(_) if draw < 4 => self.guest_writes(world, place),
             Some(_) if draw < 5 => Self::order_stop(world, place),
-            Some(token) if draw < 6 => world.begin_flow(home, None, vec![name(place.1)], move |sim_host| async move {
-                if Workflows::on(sim_host.clone()).migrate(&id(place.1), token, &to).await.is_ok() {
-                    sim_host.order_stop(place.1);
-                }
+            Some(token) if draw < 6 => self.order(world, place, move |vms| async move {
+                vms.migrate(&id(place.1), token, &to).await?;
+                vms.host.order_stop(place.1);
+                Ok(())
             }),
             Some(_) => {
                 let edits = vm.grow("root", vm.disks.get("root").copied().unwrap_or_default() + draw);
@@ -148,14 +146,7 @@ impl Vms {
             None if draw < 8 && (is_awaited != Some(false) || draw < 2) => {
                 self.run_vm(world, place, is_awaited == Some(true))
             }
-            // On a real node, a voter takes a VM back after the lease has run out. This call fails while the lease is
-            // still valid.
-            None if draw < 9 => world.begin_flow(home, None, vec![name(place.1)], move |sim_host| async move {
-                if Workflows::on(sim_host.clone()).take_back(&id(place.1)).await == Ok(true) {
-                    sim_host.reached(Probe::VmLapsed);
-                }
-            }),
-            None => world.begin_flow(home, None, vec![name(place.1)], move |sim_host| async move {
+            None => world.begin_flow(home, None, move |sim_host| async move {
                 if let Ok(address) = Address::parse(&name(place.1)) {
                     let _ = read_decided(&sim_host, &address).await;
                 }
@@ -168,7 +159,7 @@ impl Vms {
     /// must refuse the report.
     fn stop_with_invented_token(world: &mut World, (home, vm): Place, worker: &str) {
         let worker = worker.to_owned();
-        world.begin_flow(home, None, vec![name(vm)], move |sim_host| async move {
+        world.begin_flow(home, None, move |sim_host| async move {
             if Workflows::on(sim_host.clone()).stop(&id(vm), &worker, u64::MAX).await.is_ok() {
                 let text = format!("{worker} stopped v{vm} with a token that was never granted");
                 sim_host.report(move |_, world| world.record_verdict(home, wrong("vms", text)));
@@ -176,16 +167,40 @@ impl Vms {
         });
     }
 
-    fn change_failover(world: &mut World, (home, vm): Place, is_manual: bool) {
+    fn change_failover(&mut self, world: &mut World, (home, vm): Place, is_manual: bool) {
         let mode = if is_manual { FailoverMode::Manual } else { FailoverMode::Auto };
-        world.begin_flow(home, None, vec![name(vm)], move |sim_host| async move {
-            let _ = Workflows::on(sim_host).set_failover(&id(vm), mode).await;
+        let change = move |vms: Workflows<SimHost>| async move { vms.set_failover(&id(vm), mode).await.map(drop) };
+        match is_manual {
+            true => {
+                world.begin_flow(home, None, move |sim_host| async move { _ = change(Workflows::on(sim_host)).await })
+            }
+            false => self.order(world, (home, vm), change),
+        }
+    }
+
+    /// An operator gives an order that lets the VM move.
+    fn order<F>(&mut self, world: &mut World, (home, vm): Place, order: impl FnOnce(Workflows<SimHost>) -> F)
+    where
+        F: Future<Output = Result<(), VmError>> + Send + 'static,
+    {
+        self.pins.order_begins(vm);
+        world.begin_flow(home, None, move |sim_host| {
+            let order = order(Workflows::on(sim_host.clone()));
+            async move {
+                // After any other failure, the voters may still carry out the order.
+                if matches!(
+                    order.await,
+                    Ok(()) | Err(VmError::Decide(DecideError::Quorum(QuorumError::NoQuorum { .. })))
+                ) {
+                    sim_host.report(move |programs, _| programs.vms.pins.order_ends(vm));
+                }
+            }
         });
     }
 
     /// An operator sees that a host is off, and reports that its VM has ended.
     fn confirm_end(world: &mut World, (home, vm): Place, lost: usize) {
-        world.begin_flow(home, None, vec![name(vm), room_of(lost)], move |sim_host| async move {
+        world.begin_flow(home, None, move |sim_host| async move {
             if let Ok(lock) = read_lock(&sim_host, &name(vm)).await {
                 let vms = Workflows::on(sim_host);
                 let _ = vms.report_stop(VmCaller::Other, &id(vm), &worker(lost), lock.token, true).await;
@@ -193,18 +208,24 @@ impl Vms {
         });
     }
 
-    /// Runs a VM at `home`. With manual failover, its last host must run it, or be reported as off. If it is
-    /// pinned to another host, an operator moves it first.
+    /// Runs a VM at `home`. With manual failover, its last host must run it, or be reported as off. If it is pinned to
+    /// another host, an operator moves it first.
     fn run_last(&mut self, world: &mut World, (home, vm): Place) {
         let manual = vm_at(world, (home, vm)).filter(|vm| !vm.failover.is_auto());
         if manual.as_ref().and_then(|vm| vm.pinned_to.as_ref()).is_some_and(|pinned_to| *pinned_to != worker(home)) {
-            return world.begin_flow(home, None, vec![name(vm)], move |sim_host| async move {
-                let _ = Workflows::on(sim_host).migrate(&id(vm), 0, &worker(home)).await;
-            });
+            let to = worker(home);
+            return self.order(
+                world,
+                (home, vm),
+                move |vms| async move { vms.migrate(&id(vm), 0, &to).await.map(drop) },
+            );
         }
         let host = manual.and_then(|vm| vm.host);
         match (0..world.hosts.len()).find(|index| Some(worker(*index)) == host) {
-            Some(lost) if world.hosts[lost].process.is_none() => Self::confirm_end(world, (home, vm), lost),
+            Some(lost) if world.hosts[lost].process.is_none() || !world.hosts[lost].stays => {
+                self.pins.order_begins(vm);
+                Self::confirm_end(world, (home, vm), lost)
+            }
             last => self.run_vm(world, (last.unwrap_or(home), vm), false),
         }
     }
@@ -215,7 +236,7 @@ impl Vms {
         if !world.is_visible(home, address.as_str()) {
             return transaction.writes.push((address, Write::Put(Map::new())));
         }
-        world.begin_flow(home, None, vec![room_of(home)], move |sim_host| async move {
+        world.begin_flow(home, None, move |sim_host| async move {
             let limits: Amounts = [("cpus", VMS_MAX as u64)].into_iter().collect();
             let _ = Capacities::on(sim_host).limit(&worker(home), &limits).await;
         });
@@ -223,8 +244,8 @@ impl Vms {
 
     fn run_vm(&mut self, world: &mut World, place: Place, is_awaited: bool) {
         let lease = Duration::from_millis(self.rng.between(200, 1_500));
-        let (documents, caller) = (vec![name(place.1), room_of(place.0)], caller_in(world));
-        world.begin_flow(place.0, Some(name(place.1)), documents, move |sim_host| {
+        let caller = caller_in(world);
+        world.begin_flow(place.0, Some(name(place.1)), move |sim_host| {
             serve(sim_host, caller, place.1, lease, is_awaited)
         });
     }
@@ -242,6 +263,7 @@ impl Vms {
         world.probes.reached_if(Probe::VmTakenOver, taken);
         world.probes.reached_if(Probe::VmMigrated, is_awaited);
         self.owners.insert((host, vm), owner);
+        world.record_verdict(host, self.pins.check_start(vm, host));
         self.check_owner(world, (host, vm));
         self.guest_writes(world, (host, vm));
         if let Some(run) = &mut self.closing {
@@ -309,14 +331,22 @@ async fn serve(host: SimHost, caller: VmCaller, vm: usize, lease: Duration, is_a
         return;
     }
     let (vms, worker, place) = (Workflows::on(host.clone()), worker(host.index()), (host.index(), vm));
+    let orders = host.query(move |programs, _| programs.vms.pins.orders(vm)).await;
     if let Ok(run) = vms.run_as(caller, &id(vm), &worker, lease, Duration::ZERO).await {
-        let token = run.grant.token;
+        let (token, orders) = (run.grant.token, orders.filter(|_| !run.failover.is_auto()));
         let mut keeper = LeaseKeeper::of(VmRenewer::new(vms.clone(), run.failover), &run.grant, lease);
         // The answer can arrive so late that the lease is about to end. Then the host does not start the VM.
         if keeper.check().is_ok() {
             let owner = Owner { token, ends: keeper.ends_at(), is_lasting: keeper.is_lasting() };
             host.report(move |programs, world| programs.vms.vm_runs(world, place, owner, is_awaited));
-            while let Ok(Ok(())) = either(keeper.renewed(), host.stop_ordered(vm)).await {
+            while let Ok(renewed) = either(keeper.renewed(), host.stop_ordered(vm)).await {
+                if let Err(lost) = renewed {
+                    let cause = lost.to_string();
+                    host.report(move |programs, world| {
+                        world.record_verdict(place.0, programs.vms.pins.check_loss(vm, orders, &cause))
+                    });
+                    break;
+                }
                 let (ends, is_lasting) = (keeper.ends_at(), keeper.is_lasting());
                 host.report(move |programs, world| programs.vms.vm_renewed(world, place, ends, is_lasting));
             }
@@ -325,17 +355,21 @@ async fn serve(host: SimHost, caller: VmCaller, vm: usize, lease: Duration, is_a
         }
         let stopped = vms.stop_as(caller, &id(vm), &worker, token).await;
         if stopped.is_ok_and(|stopped| stopped.unreleased.is_none()) {
-            host.report(move |programs, _| _ = programs.vms.freed.insert((vm, token)));
+            host.report(move |programs, _| {
+                programs.vms.freed.insert((vm, token));
+                if programs.vms.history.last(&name(vm)) == Some((place.0, token)) {
+                    programs.vms.pins.released(vm, place.0, orders);
+                }
+            });
         }
     }
     host.releases_vm(vm);
 }
 
-/// Cleans up what an earlier process of this host left behind. Stops the VMs that are still listed as running here, and
-/// releases unused capacity. The cleanup repeats, because the node may learn of these leftovers late, or may reach no
-/// quorum.
+/// Reports the stop of the VMs that an earlier process of this host has left listed as running. This repeats, because
+/// the node may learn of them late, or may reach no quorum.
 async fn tidy(host: SimHost, caller: VmCaller) {
-    let (vms, capacities, worker) = (Workflows::on(host.clone()), Capacities::on(host.clone()), worker(host.index()));
+    let (vms, worker) = (Workflows::on(host.clone()), worker(host.index()));
     loop {
         for vm in (0..VMS_MAX).filter(|vm| host.reserves_vm(*vm)) {
             let ran = vms.get(&id(vm)).ok().filter(|vm| vm.running_on.contains(&worker));
@@ -343,10 +377,6 @@ async fn tidy(host: SimHost, caller: VmCaller) {
                 let _ = vms.stop_as(caller, &id(vm), &worker, token).await;
             }
             host.releases_vm(vm);
-        }
-        if let Ok(read) = capacities.read(&worker) {
-            let _ = capacities.maintain(&read).await;
-            let _ = vms.leave_unused_room(&read).await;
         }
         host.sleep(Duration::from_millis(500)).await;
     }
@@ -362,7 +392,7 @@ impl Simulation {
         };
         let mut vms = (0..self.driver.programs.vms.made).filter_map(|vm| vm_at(world, (home, vm)));
         if let Some(vm) = vms.find(|vm| !vm.running_on.is_empty() && vm.power == Power::Stopped) {
-            let text = format!("{} runs on {:?}, but a read shows it as stopped", vm.id, vm.running_on);
+            let text = format!("{} runs on {:?}, but a read shows it as stopped\n{vm:?}", vm.id, vm.running_on);
             return world.record_verdict(home, wrong("vms", text));
         }
         self.driver.programs.vms.closing = Some(BTreeSet::new());
@@ -385,7 +415,9 @@ impl Simulation {
             left(driver).into_iter().for_each(|vm| driver.programs.vms.run_last(&mut driver.world, (home, vm)));
         });
         if !are_run {
-            let (left, taken) = (left(&self.driver), taken(&self.driver));
+            let left =
+                Vec::from_iter(left(&self.driver).into_iter().filter_map(|vm| vm_at(&self.driver.world, (home, vm))));
+            let taken = taken(&self.driver);
             let text = format!(
                 "long after the last fault, these VMs cannot run: {left:?}; this capacity is still reserved: {taken:?}"
             );

@@ -13,7 +13,7 @@ use serde_json::{Map, Value as Json, json};
 use super::fault::name_of;
 use super::rng::Rng;
 use super::scenario::Workload;
-use super::{conflicting_writes, laws, merges};
+use super::{conflicting_writes, laws, merges, retention};
 
 /// A kind of write in the `mix` of a scenario. Keep the names in alphabetical order: a seed draws from the kinds in
 /// this order.
@@ -54,6 +54,10 @@ pub enum Kind {
     Instance,
     /// Edits a `json` field.
     Json,
+    /// Leaves the record of an idempotency key.
+    Key,
+    /// Adds or deletes a statement, decides a conflict between two, or undoes the decision.
+    Knowledge,
     /// Writes a hundred new documents at once.
     Load,
     /// Acquires, renews or releases a lock, or writes to the resource that it protects.
@@ -69,7 +73,7 @@ pub enum Kind {
     /// Writes or removes a field whose resolver needs a base. It is never part of a batch, because the ledger cannot
     /// tell a removal and a write in one transaction from an overwrite.
     Merge,
-    /// Sends a message, receives and acknowledges messages, or removes expired ones.
+    /// Sends a message, or receives and acknowledges messages.
     Message,
     /// Publishes a metric of a worker, or assigns work by a metric.
     Metric,
@@ -99,16 +103,22 @@ pub enum Kind {
     Settle,
     /// Writes an undeclared field, each time with a random type.
     Shape,
+    /// Adds to a counter, resets it to 0, or deletes it.
+    Tally,
     /// Creates a task, works on it, cancels it or retries it.
     Task,
     /// Edits a `text` field.
     Text,
     /// Writes the next step of a [`Recording`].
     Trace,
+    /// Creates or renews a document with a time to live, or shortens the retention of tasks.
+    Ttl,
     /// Removes a field.
     Unset,
     /// Creates, runs, stops or migrates a VM, or writes to its disk.
     Vm,
+    /// Declares the capacity of a host, drains it or undrains it, or lets an automatic worker ask for work.
+    Worker,
 }
 
 impl fmt::Display for Kind {
@@ -255,6 +265,14 @@ impl WorkloadGenerator {
                 transaction.increments.push((format!("{COUNTERS}/{id}"), by));
                 (COUNTERS, id, Write::Upsert(vec![Edit::Incr { field: COUNTER.to_owned(), by }]))
             }
+            Kind::Tally => {
+                let write = match small {
+                    0 => Write::Delete,
+                    1 => Write::Put(Map::from_iter([("count".to_owned(), json!(0))])),
+                    _ => Write::Upsert(vec![Edit::Incr { field: "count".to_owned(), by: 1 + n % 100 }]),
+                };
+                (COLLECTION, format!("tally-{id}"), write)
+            }
             Kind::Heartbeat => {
                 let fields = [("beat", json!(n)), ("state", json!(small)), ("note", json!("x".repeat(small as usize)))];
                 let edits = fields.map(|(name, value)| set(name, value));
@@ -309,6 +327,7 @@ impl WorkloadGenerator {
                 return;
             }
             Kind::Cache | Kind::Metric | Kind::Service | Kind::Instance => return transaction.asks = Some(kind),
+            Kind::Key | Kind::Knowledge | Kind::Ttl | Kind::Worker => return transaction.asks = Some(kind),
             Kind::Message | Kind::Model | Kind::Repeat => return transaction.asks = Some(kind),
             Kind::Settle => return transaction.conflict_action = Some(ConflictAction::Settle),
             Kind::Reopen => return transaction.conflict_action = Some(ConflictAction::Reopen),
@@ -321,7 +340,7 @@ impl WorkloadGenerator {
     }
 }
 
-fn set(field: &str, value: Json) -> Edit {
+pub(super) fn set(field: &str, value: Json) -> Edit {
     Edit::Set { field: field.to_owned(), value }
 }
 
@@ -376,8 +395,12 @@ fn push(transaction: &mut Transaction, collection: &str, id: &str, write: Write)
 pub fn schemas(workload: &Workload) -> Vec<(Address, Write)> {
     let of_merges = workload.mix.contains_key(&Kind::Merge).then(merges::schema);
     let of_laws = workload.mix.contains_key(&Kind::Model).then(|| laws::schema().to_json());
-    let all =
-        [(COLLECTION, serde_json::from_str(SCHEMA).ok()), (merges::COLLECTION, of_merges), (laws::COLLECTION, of_laws)];
+    let all = [
+        (COLLECTION, serde_json::from_str(SCHEMA).ok()),
+        (merges::COLLECTION, of_merges),
+        (laws::COLLECTION, of_laws),
+        (retention::SESSIONS, workload.mix.contains_key(&Kind::Ttl).then(retention::schema)),
+    ];
     let write = |(name, schema): (&str, Option<Json>)| {
         Some((Address::new(schemas::COLLECTION, name).ok()?, definition(schema?)))
     };

@@ -57,8 +57,7 @@ pub(super) enum Next {
     // The next step of a multi-step fault.
     Step { fault: usize, step: u64 },
     Image { fault: usize },
-    // The new host evicts the lost member that it replaces.
-    EvictLost { fault: usize, host: usize, lost: NodeId },
+
     Attack { host: usize },
     // An event for a process. The event is ignored if the process has ended.
     Due { host: usize, generation: u64, due: Due },
@@ -80,10 +79,10 @@ pub(super) enum Due {
     Discarded,
     // The cluster refused the node, because another node has its name.
     Refused,
-    // Workflows and evictions continue.
+    // Workflows continue.
     Workflows,
-    // The node measures its host.
-    Measure,
+    // The oracle compares the copy of a watch.
+    Watch,
     // The archive does the work that is due.
     History,
     // The archive gets a message of a peer.
@@ -104,6 +103,8 @@ pub struct World {
     pub(super) hosts: Vec<Host>,
     /// The host on which each node has started last.
     pub(super) started_on: BTreeMap<NodeId, usize>,
+    /// The time at which each member has expired last, in µs.
+    pub(super) expired_us: BTreeMap<NodeId, u64>,
     pub(super) network: Network,
     pub(super) ledger: Ledger,
     pub(super) promises: Promises,
@@ -181,6 +182,7 @@ impl World {
         let ((at_us, _), next) = self.queue.first_entry().filter(|first| first.key().0 <= until_us)?.remove_entry();
         self.now_us = at_us;
         self.statistics.events += 1;
+        self.probes.set_time(at_us);
         Some(next)
     }
 

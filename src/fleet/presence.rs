@@ -146,6 +146,11 @@ impl Contacts {
         }
     }
 
+    /// The number of workers and agents that send heartbeats to this node.
+    pub fn count(&self) -> usize {
+        locked(&self.0).len()
+    }
+
     /// The time of the last heartbeat at this node.
     pub fn last(&self, address: &Address) -> Option<Now> {
         locked(&self.0).get(address).map(|(_, at)| *at)

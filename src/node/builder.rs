@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
@@ -13,6 +13,7 @@ use folkmoot_core::engine::message::{MESSAGE_BYTES_MAX, MemberAttributes};
 use folkmoot_core::engine::{Config, Expiry, Limits, Loaded, Now, Replica};
 use folkmoot_core::history::archive::Retention;
 use folkmoot_fleet::cache::CacheLimits;
+use folkmoot_fleet::upkeep::{self, Parts};
 use rand::random;
 use zeroize::Zeroizing;
 
@@ -73,7 +74,7 @@ pub struct Builder {
     restore: Option<Source>,
     disk_budget: Option<u64>,
     memory_budget: Option<u64>,
-    limits: Limits,
+    pub(crate) limits: Limits,
 }
 
 impl Node {
@@ -281,7 +282,8 @@ impl Builder {
     }
 
     /// Marks a node that is not expected to return once it is gone, such as an autoscaled host or an agent. It does not
-    /// vote, and its loss raises no alert. When it expires, its worker, its instances and its capacity are removed.
+    /// vote, and its loss raises no alert. When it expires, its instances are removed. Its worker and its capacity
+    /// stay hidden for another day, in case it returns.
     pub fn ephemeral(mut self, on: bool) -> Self {
         self.is_ephemeral = on;
         self
@@ -439,13 +441,13 @@ impl Builder {
             None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
         };
         let writer = checkpoints.map(|writer| writer.with_keys(checkpoint_keys));
-        let monitor =
-            self.assemble(replica, effects, (memory, disk_budget), Keeper::new(start, dir.as_ref()), writer.clone());
+        let monitor = self.assemble(replica, effects, (memory, disk_budget), (start, dir.as_ref()), writer.clone());
         let (data, members, inner) = (&monitor.node, &monitor.members, &monitor.node.inner);
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
-        let ages_dir = dir.as_ref().map(Arc::downgrade).unwrap_or_default();
+
         // From here on, an error drops the node, which stops it.
-        let node = Node::new(monitor.clone(), Owner::new(inner.clone(), ages_dir.clone()));
+        let node =
+            Node::new(monitor.clone(), Owner::new(inner.clone(), dir.as_ref().map(Arc::downgrade).unwrap_or_default()));
         let started = engines.start(inner, store, dir, keys);
         started.map_err(|error| {
             let cause = format!("cannot start a thread: {error}. Raise the limit of processes");
@@ -472,7 +474,7 @@ impl Builder {
             disaster::mark_restored(&dir);
         }
         node.alerts().configure(self.alerts.clone());
-        node.spawn_tasks(ages_dir);
+        node.spawn_tasks(self.key_retention.age);
         if let Some(writer) = writer {
             Writer::start(writer, data.clone());
         }
@@ -508,14 +510,15 @@ impl Builder {
         replica: Replica,
         effects: Effects,
         (memory, disk): (MemoryBudget, DiskBudget),
-        keeper: Keeper,
+        (start, dir): (Start, Option<&Arc<DataDir>>),
         writer: Option<Arc<Writer>>,
     ) -> Arc<Monitor> {
         let extensions = Extensions {
             find_checkpoint: Writer::finder(writer.clone()),
             resolution_writes: crate::fleet::knowledge::replacement_writes,
         };
-        let (state, alerting) = (DataState::new(self.key_retention, extensions), Arc::<Alerting>::default());
+        let state = DataState::new(self.key_retention, extensions, dir.map(Arc::downgrade).unwrap_or_default());
+        let (keeper, alerting) = (Keeper::new(start, dir), Arc::<Alerting>::default());
         let listeners = vec![state.clone().conflict_listener(), alerting.clone().conflict_listener()];
         let runtime = Runtime::new(replica, effects, listeners, Faults::new(self.chaos), memory, disk);
         let node = DataNode::new(Arc::new(runtime), state);
@@ -588,10 +591,18 @@ impl Builder {
 }
 
 impl Node {
-    /// Starts the background tasks that every node has.
-    fn spawn_tasks(&self, dir: Weak<DataDir>) {
+    /// Starts the background tasks that every node has. A task that decides what is deleted, freed or taken over belongs
+    /// in [`upkeep`], where the simulator runs it too. ARCHITECTURE.md says for each other task why it is here.
+    fn spawn_tasks(&self, key_age: Duration) {
         let Monitor { node, members, fleet, .. } = &**self.monitor();
         let (monitor, supervisor) = (self.monitor(), node.supervisor());
+        let announcer = members.clone();
+        let parts =
+            Parts { cache: fleet.cache.0.clone(), key_age, announce: Box::new(move || announcer.announce_again()) };
+        for (name, task) in upkeep::tasks(node, parts) {
+            let inner = node.inner.clone();
+            supervisor.spawn(name, Ends::WithNode, async move { _ = inner.unless_stopping(task).await });
+        }
         supervisor.spawn("watchdog", Ends::WithNode, crate::runtime::watchdog::count_ticks(node.inner.clone()));
         supervisor.spawn("cursors", Ends::WithNode, crate::data::find::forget_idle_cursors(node.clone()));
         supervisor.spawn("keys", Ends::WhenDone, crate::cluster::keys::keep(members.keys()));
@@ -599,37 +610,11 @@ impl Node {
         supervisor.spawn("reports", Ends::WithNode, crate::fleet::messages::send_reports(node.clone()));
         supervisor.spawn("advisor", Ends::WithNode, crate::data::advisor::retrain_on_decisions(node.clone()));
         supervisor.spawn("attributes", Ends::WhenDone, crate::runtime::attributes::follow(node.inner.clone()));
-        supervisor.spawn("rejoin", Ends::WithNode, crate::cluster::membership::come_back(members.clone()));
-        supervisor.spawn(
-            "announcement",
-            Ends::WithNode,
-            crate::cluster::membership::correct_announcement(members.clone()),
-        );
-        let path = dir.upgrade().map(|dir| dir.path().to_owned());
-        supervisor.spawn(
-            "namesakes",
-            Ends::WithNode,
-            crate::cluster::namesakes::replace_namesakes(members.clone(), path),
-        );
-        supervisor.spawn("leases", Ends::WithNode, crate::fleet::leases::tidy(node.clone()));
-        supervisor.spawn("capacity", Ends::WithNode, crate::fleet::capacity::maintain(node.clone()));
         supervisor.spawn("services", Ends::WithNode, crate::fleet::services::check(fleet.services.clone()));
         supervisor.spawn("instances", Ends::WithNode, crate::fleet::instances::follow(fleet.instances.clone()));
         supervisor.spawn("alerts", Ends::WithNode, crate::monitoring::alerts::evaluate_regularly(monitor.clone()));
         supervisor.spawn("inspection", Ends::WithNode, crate::monitoring::alerts::inspect_regularly(monitor.clone()));
         supervisor.spawn("webhook", Ends::WithNode, crate::monitoring::alerts::notify(monitor.clone()));
-        supervisor.spawn("cache", Ends::WithNode, crate::fleet::cache::sweep(fleet.cache.clone()));
-        supervisor.spawn("idempotency", Ends::WithNode, crate::data::idempotency::delete_expired(node.clone()));
-        supervisor.spawn("expiry", Ends::WithNode, crate::data::expiry::mark_expired(node.clone(), dir));
-        supervisor.spawn(
-            "retention",
-            Ends::WithNode,
-            crate::fleet::finished_tasks::delete_finished_tasks(node.clone()),
-        );
-        supervisor.spawn("presence", Ends::WithNode, crate::fleet::presence::record_silences(node.clone()));
-        supervisor.spawn("workers", Ends::WithNode, crate::fleet::silent_workers::remove_silent_workers(node.clone()));
-        supervisor.spawn("departed", Ends::WithNode, crate::fleet::departed::remove_leftovers(node.clone()));
-        supervisor.spawn("cleanup", Ends::WithNode, crate::data::expiry::clean_up(node.clone()));
         supervisor.spawn("watches", Ends::WithNode, crate::data::filtered::forget_idle(node.clone()));
         supervisor.spawn("trends", Ends::WithNode, crate::monitoring::trends::sample(monitor.clone()));
     }

@@ -142,9 +142,9 @@ impl Node {
     pub async fn shutdown(&self) -> bool {
         let DataNode { inner, state, .. } = self.data();
         let shipped_by = tokio::time::Instant::now() + STEP_WAIT;
-        // The flush comes first, so that no ages are saved after this wait.
-        let ages = tokio::time::timeout(STEP_WAIT, state.saving_ages.finished());
-        let (is_saved, _) = tokio::join!(biased; inner.flush_last(), ages);
+        // The flush comes first, so that no note is saved after this wait.
+        let notes = tokio::time::timeout(STEP_WAIT, async { drop(state.saving.lock().await) });
+        let (is_saved, _) = tokio::join!(biased; inner.flush_last(), notes);
         let _ = tokio::time::timeout_at(shipped_by, self.checkpoints().shipped()).await;
         self.parts.owner.close().await;
         is_saved

@@ -130,6 +130,8 @@ fn refused_setting(scenario: &Scenario) -> Option<Refusal> {
         ("cluster.start_within", cluster.start_within != usual.start_within, new),
         ("cluster.bystander", cluster.bystander, new),
         ("cluster.expire_after", cluster.expire_after.is_some(), "it cannot judge the expiry of real members"),
+        ("cluster.ephemeral", !cluster.ephemeral.is_empty(), "it cannot judge the expiry of real members"),
+        ("cluster.previous_level", !cluster.previous_level.is_empty(), "all nodes run the same program"),
         ("cluster.manual_failover", cluster.manual_failover, "it does not change the failover of real VMs"),
         ("cluster.leased_vms", cluster.leased_vms > 0, new),
         ("cluster.earlier_starts", cluster.earlier_starts > 0, new),
@@ -157,7 +159,7 @@ fn refused_fault(scenario: &Scenario, setting: &Setting) -> Option<Refusal> {
             Crash => "one process cannot lose power alone, but `kill` ends it",
             DiskFull | DiskError | DiskSlow | Misdirect | LostWrite | Rewind => "the nodes use a real disk",
             Skew | Jump => "all nodes use the clock of this machine",
-            Clone | Evict | Upgrade | Hostile => "only simulated nodes have it",
+            Clone | Evict | Vanish | Upgrade | Hostile => "only simulated nodes have it",
         };
         Some((keys, only_simulated(&format!("the fault `{kind}`"), reason)))
     });
@@ -189,7 +191,7 @@ fn refused_writer(scenario: &Scenario, setting: &Setting) -> Option<Refusal> {
         Add | Batch | Contested | Count | Decide | Delete | Dispute | First | Flag | Heartbeat | Incr | Json | Load
         | Lock | MapIncr | MapSet | MapUnset | Max | Min | Put | Remove | Set | Shape | Text | Unset => None,
         Advise | Cache | Fence | Index | Merge | Message | Metric | Model | Place | Policy | Reopen | Repeat
-        | Schema | Service | Instance | Settle | Task | Trace | Vm => {
+        | Schema | Service | Instance | Settle | Task | Trace | Vm | Key | Knowledge | Tally | Ttl | Worker => {
             let cause = only_simulated(&format!("`{kind}` in `mix`"), "only simulated clients make these writes");
             Some((format!("workload.mix.{kind}"), cause))
         }

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Instant;
 
 use clap::Args;
-use folkmoot_sim::probe::{Probe, Probes};
+use folkmoot_sim::probe::{FEATURES, Probe, Probes};
 use folkmoot_sim::report::{Case, junit};
 use folkmoot_sim::scenario::parse_seeds;
 use folkmoot_sim::story::Story;
@@ -141,6 +141,9 @@ pub fn run(args: &RunArgs, output: Output) -> Result<(), Error> {
     if let Some(path) = &args.junit {
         file::write(path, &junit(&cases))?;
     }
+    if scenarios.iter().any(|read| read.scenario.swarm.is_some_and(|swarm| swarm.nodes.is_some())) {
+        tell_meetings(&sum.probes, output)?;
+    }
     conclude(args, &sum, started.elapsed().as_secs_f64(), output)?;
     if args.is_stopped() { Err(stopped()) } else { Ok(()) }
 }
@@ -238,6 +241,23 @@ fn tell_figures(outcome: &RunOutcome, output: Output) {
              control bytes per node per second; {idle:.0} bytes per node per second before the writes"
         )
     });
+}
+
+/// Prints in how many runs each pair of features met.
+fn tell_meetings(probes: &Probes, output: Output) -> Result<(), Error> {
+    let (meetings, names) = (probes.meetings(), FEATURES.map(|(name, _)| name));
+    let pairs =
+        || meetings.iter().zip(names).flat_map(|(row, a)| row.iter().zip(names).map(move |(runs, b)| (*runs, a, b)));
+    let listed = pairs().map(|(runs, a, b)| json!({ "features": [b, a], "runs": runs }));
+    output.either(&json!({ "meetings": listed.collect::<Vec<_>>() }), || {
+        let cells = |row: &mut dyn Iterator<Item = u64>| String::from_iter(row.map(|cell| format!("{cell:>5}")));
+        let mut text = format!("runs in which two features met\n{:18}{}\n", "", cells(&mut (1..names.len() as u64)));
+        for ((row, name), number) in meetings.iter().zip(names).zip(1..) {
+            text += &format!("{number:>2} {name:15}{}\n", cells(&mut row.iter().copied()));
+        }
+        let missing = pairs().filter(|(runs, ..)| *runs == 0).count();
+        Block(text + &format!("{missing} of {} pairs never met", pairs().count()))
+    })
 }
 
 fn conclude(args: &RunArgs, sum: &Sum, seconds: f64, output: Output) -> Result<(), Error> {

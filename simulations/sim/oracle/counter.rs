@@ -8,6 +8,15 @@ use super::ledger::GlobalDot;
 use super::state::Shadow;
 use super::{Verdict, wrong};
 
+/// Nobody subtracts from a tally. So whichever resets and deletions meet, its count is never negative.
+pub fn check_tally(replica: &Replica, name: &str) -> Verdict {
+    let view = name.starts_with("things/tally-").then(|| replica.view(name)).flatten();
+    match view.and_then(|view| view.fields.get("count")?.as_i64()).filter(|count| *count < 0) {
+        Some(count) => wrong("counter", format!("{name} shows {count}, although nobody has subtracted from it")),
+        None => Ok(()),
+    }
+}
+
 /// The increments of the counters that nobody deletes.
 #[derive(Debug, Default)]
 pub struct CounterIncrements {

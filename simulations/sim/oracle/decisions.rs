@@ -36,6 +36,8 @@ struct Decided {
     contents: BTreeMap<u64, Fields>,
     version: u64,
     token: u64,
+    /// The version when the document was last deleted. A new document with its name need not show this version.
+    deleted: u64,
     /// The version that each write made.
     made: BTreeMap<RequestId, u64>,
 }
@@ -44,6 +46,10 @@ impl History {
     pub fn asks(&self, document: &str, change: FieldsChange) -> Asked {
         let (version, token) = self.documents.get(document).map_or((0, 0), |decided| (decided.version, decided.token));
         Asked { document: document.to_owned(), change, version, token }
+    }
+
+    pub fn on_deleted(&mut self, document: &str) {
+        self.documents.get_mut(document).into_iter().for_each(|decided| decided.deleted = decided.version);
     }
 
     pub fn knows(&self, document: &str) -> bool {
@@ -88,7 +94,7 @@ impl History {
 
     /// Checks that a node reads only decided values. For the collections in `complete`, it must read the latest values.
     pub fn check_published(&self, replica: &Replica) -> Verdict {
-        for (at, Decided { contents, .. }) in &self.documents {
+        for (at, Decided { contents, deleted, .. }) in &self.documents {
             let Some(shown) = replica.state().document(at).filter(|shown| exists(shown)) else { continue };
             let is_complete = self.complete.iter().any(|collection| at.split('/').next() == Some(*collection));
             let names: BTreeSet<&str> =
@@ -105,7 +111,7 @@ impl History {
                 let last = contents.values().next_back();
                 let due = last.and_then(|fields| fields.iter().find(|(name, _)| *name == field));
                 let due = due.map_or(0, |(_, decided)| decided.version);
-                if is_complete && version < due {
+                if is_complete && version < due && due > *deleted {
                     let text = format!(
                         "a read of {at} returns {field} of version {version}, although version {due} was acknowledged"
                     );

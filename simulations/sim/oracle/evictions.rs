@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::document::Address;
+
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::member::COLLECTION;
 use folkmoot_core::engine::paxos::request::GUARD;
@@ -29,7 +29,7 @@ impl History {
     pub fn agreed(
         &mut self,
         member: NodeId,
-        address: &Address,
+        address: &str,
         version: u64,
         voters: &[&Voters],
         replicas: &[&Replica],
@@ -57,7 +57,7 @@ impl History {
 
 /// True if `replica` proves that `voter` has not accepted the eviction. For this proof, the replica must have the
 /// voter's node id and store. A voter that is down or has a new store may have accepted the eviction.
-fn lacks(replica: &Replica, voter: &Voter, address: &Address, version: u64) -> bool {
+fn lacks(replica: &Replica, voter: &Voter, address: &str, version: u64) -> bool {
     let ballots = replica.ballots();
     if replica.id().node != voter.node || ballots.store() != voter.store {
         return false;

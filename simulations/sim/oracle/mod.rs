@@ -36,6 +36,8 @@
 //! | each node knows which members run, also without a link to them | [`members`] |
 //! | the most suitable members vote | [`voters`] |
 //! | after a freeze, no timer runs before the node has caught up | [`timers`] |
+//! | a copy from a watch equals a read, and voters and other members give the same answers | [`views`] |
+//! | after the deletion of all data and the end of all retentions, nothing is left over | [`leftovers`] |
 //! | buffers are bounded | [`bounds`] |
 //! | all nodes reach equal clocks, states and bytes within a bounded time | [`agreement`] |
 
@@ -57,6 +59,7 @@ pub mod indexes;
 pub mod instances;
 pub mod laws;
 pub mod ledger;
+pub mod leftovers;
 pub mod liveness;
 pub mod locks;
 pub mod members;
@@ -73,6 +76,7 @@ pub mod session;
 pub mod state;
 pub mod tasks;
 pub mod timers;
+pub mod views;
 pub mod vms;
 pub mod voters;
 

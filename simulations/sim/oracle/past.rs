@@ -1,6 +1,7 @@
 //! A complete answer about the time T equals the join of all ops that the node has and that are stamped up to T.
 
-use folkmoot_core::clock::{HybridTime, ReplicaId};
+use folkmoot_core::clock::{Dot, HybridTime, ReplicaId};
+use folkmoot_core::document::expiry::MARK_KEY;
 use folkmoot_core::engine::{Replica, fingerprint};
 use folkmoot_core::history::archive::{Past, Selection};
 
@@ -12,7 +13,7 @@ pub fn check(past: &Past<'_>, at: HybridTime, replica: &Replica, ledger: &Ledger
     let committed: Vec<u64> = ledger.all().map(|(id, _)| committed(replica, id)).collect();
     let counts =
         |dot: &GlobalDot| dot.1 <= committed[dot.0 as usize] && ledger.op(*dot).is_some_and(|op| op.stamp <= at);
-    let mut found = entries(past, replica)?;
+    let mut found = entries(past, replica, ledger)?;
     found.sort_unstable();
     let mut expected = 0;
     for ((_, ops), number) in ledger.all().zip(0..) {
@@ -49,7 +50,7 @@ fn has_history(op: &Op, replica: &Replica) -> bool {
 }
 
 /// The hashes of all entries.
-fn entries(past: &Past<'_>, replica: &Replica) -> Result<Vec<u128>, Violation> {
+fn entries(past: &Past<'_>, replica: &Replica, ledger: &Ledger) -> Result<Vec<u128>, Violation> {
     let replicas: Vec<u64> =
         replica.state().replica_table().iter().map(|(_, id)| fingerprint::replica_hash(id)).collect();
     let mut hashes = Vec::new();
@@ -57,6 +58,15 @@ fn entries(past: &Past<'_>, replica: &Replica) -> Result<Vec<u128>, Violation> {
         let (name, document) = document.map_err(|error| Violation { oracle: "history", text: error.to_string() })?;
         for cell in document.cells() {
             let cell_hash = fingerprint::cell_hash(fingerprint::document_hash(&name), cell.key);
+            // The history takes the fields that it omits out of an expiry mark. So only the dot of a mark counts.
+            if cell.key == MARK_KEY {
+                let number =
+                    |dot: Dot| ledger.all().position(|(id, _)| id == replica.state().replica_table().id(dot.slot()));
+                hashes.extend(cell.entries().map(|it| {
+                    number(it.dot).and_then(|number| ledger.op((number as _, it.dot.seq()))?.entry).unwrap_or(0)
+                }));
+                continue;
+            }
             hashes.extend(cell.entries().map(|entry| {
                 let replica = replicas.get(entry.dot.slot().index()).copied().unwrap_or_default();
                 fingerprint::entry_hash(replica, entry.dot.seq(), cell_hash, entry.at, entry.value.unwrap_or_default())

@@ -68,6 +68,7 @@ impl Shadow {
             self.follow(clock, ledger)?;
         }
         if self.digest != replica.state().digest() && !self.blind {
+            self.check_entries(replica, ledger)?;
             return wrong("state", "the state is not the join of the ops in the clock");
         }
         Ok(())

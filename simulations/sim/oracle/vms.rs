@@ -88,3 +88,55 @@ fn check_host(vm: &str, guard: &Guard) -> Verdict {
     let (token, version) = (guard.lock.token, guard.fields.version);
     wrong("vms", format!("version {version} says that {vm} runs on {host:?}, but {holder:?} holds the token {token}"))
 }
+
+/// A VM with manual failover keeps running, and starts again only on its own host, until an operator gives an order.
+#[derive(Debug, Default)]
+pub struct Pins(BTreeMap<usize, Pin>);
+
+#[derive(Debug, Default)]
+struct Pin {
+    begun: u64,
+    ended: u64,
+    host: Option<usize>,
+}
+
+impl Pins {
+    pub fn order_begins(&mut self, vm: usize) {
+        let pin = self.0.entry(vm).or_default();
+        (pin.begun, pin.host) = (pin.begun + 1, None);
+    }
+
+    pub fn order_ends(&mut self, vm: usize) {
+        self.0.entry(vm).or_default().ended += 1;
+    }
+
+    /// The number of orders so far. `None` while one may still take effect.
+    pub fn orders(&self, vm: usize) -> Option<u64> {
+        self.0.get(&vm).map_or(Some(0), |pin| (pin.begun == pin.ended).then_some(pin.begun))
+    }
+
+    /// A supervisor has released the VM. `orders` is their number before the run, if that had manual failover.
+    pub fn released(&mut self, vm: usize, host: usize, orders: Option<u64>) {
+        if orders.is_some() && orders == self.orders(vm) {
+            self.0.entry(vm).or_default().host = Some(host);
+        }
+    }
+
+    pub fn check_start(&self, vm: usize, host: usize) -> Verdict {
+        match self.0.get(&vm).and_then(|pin| pin.host).filter(|pinned| *pinned != host) {
+            Some(pinned) => wrong(
+                "vms",
+                format!("v{vm} has manual failover, but moves from {} by itself", crate::node_name(pinned)),
+            ),
+            None => Ok(()),
+        }
+    }
+
+    /// A supervisor stops the VM because it has lost the lease.
+    pub fn check_loss(&self, vm: usize, orders: Option<u64>, cause: &str) -> Verdict {
+        match orders.is_some() && orders == self.orders(vm) {
+            true => wrong("vms", format!("v{vm} has manual failover, but stops: {cause}")),
+            false => Ok(()),
+        }
+    }
+}

@@ -106,7 +106,8 @@ impl Counter {
         let (state, count) = (state_of(seen, kind, b""), default + count(seen, kind));
         // A gcounter can continue from a negative number. That is not an overflow, so it does not reset the count.
         let overflow = if kind == FieldKind::GCounter && count < 0 { Overflow::Saturate } else { self.overflow };
-        let step = Self { kind, overflow }.step(&state, Origin::of_next(plan.writer), count - sum(&state.live), by.into());
+        let step =
+            Self { kind, overflow }.step(&state, Origin::of_next(plan.writer), count - sum(&state.live), by.into());
         if default != 0 && !matches!(step, Ok(Step::Restart(_))) {
             // No client can write a count to a register. So readers can tell this default from a real value.
             plan.continue_from(share(default).encode());
@@ -329,7 +330,6 @@ pub(crate) fn take_over(
     taken
 }
 
-
 /// For the planted bug `CounterSetByDifference`: the increment that gives the same count as the assignment `op`.
 pub(crate) fn by_difference(op: &PlannedOp, seen: &[TypedCell<'_>], me: ReplicaId, seq: u64) -> Option<PlannedOp> {
     let wanted = Assignment::decode_envelope(op.value.as_ref()?)?.value;
@@ -437,7 +437,7 @@ impl Assignment {
         let growth = |share: &Share| match known.get(&share.writer) {
             Some(copy) if copy.version > share.version => 0,
             Some(copy) if share.continues(copy) => share.net - copy.net,
- _ => share.net,
+            _ => share.net,
         };
         self.value + live.iter().map(growth).sum::<i128>() - self.inherited(live, removed)
     }
@@ -584,16 +584,16 @@ struct Share {
     writer: u64,
     /// Orders the shares of one writer: `2 * seq + 1`.
     version: u64,
- net: i128,
- /// `None` in a stored copy.
- origin: Option<Origin>,
+    net: i128,
+    /// `None` in a stored copy.
+    origin: Option<Origin>,
 }
 
 impl Share {
     fn new(kind: FieldKind, replica: ReplicaId, version: u64, net: i128) -> Self {
         let writer = xxh3_64_with_seed(&replica.to_bytes(), kind.tag().into());
         Self { node: xxh3_64(&replica.node.0), writer, version, net, origin: None }
- }
+    }
 
     fn of(kind: FieldKind, entry: &Live<'_>) -> Self {
         let share = Self::new(kind, entry.replica, 2 * entry.dot.seq() + 1, net(entry.value));

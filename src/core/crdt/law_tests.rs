@@ -291,10 +291,12 @@ fn plan_map(node: &Node, me: u32, wish: Wish) -> Vec<(Sub, Change)> {
     let state = node.state(&sub);
     let change = match (wish.remove, kind) {
         (true, _) => state.remove(),
-        (_, FieldKind::PnCounter) => match BOTH_WAYS.step(&state, super::counter::Origin::new(replica(me), 1), 0, i128::from(wish.n) + 1) {
-            Ok(Step::Share(change)) => Some(change),
-            _ => None,
-        },
+        (_, FieldKind::PnCounter) => {
+            match BOTH_WAYS.step(&state, super::counter::Origin::new(replica(me), 1), 0, i128::from(wish.n) + 1) {
+                Ok(Step::Share(change)) => Some(change),
+                _ => None,
+            }
+        }
         _ => Some(state.replace(register_value(wish.n))),
     };
     change.map(|change| (sub, change)).into_iter().collect()

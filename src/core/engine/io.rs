@@ -262,3 +262,15 @@ pub enum Event {
     /// The set of voters changed.
     VotersChanged(Voters),
 }
+
+impl Event {
+    /// True for a change of a member's document, of the liveness of a member, of the wanted links, or of the voters.
+    pub fn concerns_members(&self) -> bool {
+        match self {
+            Self::Changed(names) => names.iter().any(|name| name.starts_with("members/")),
+            Self::Liveness { .. } | Self::Partitioned(_) | Self::Neighbours | Self::AtWork => true,
+            Self::ClusterKnown(_) | Self::VotersChanged(_) => true,
+            _ => false,
+        }
+    }
+}

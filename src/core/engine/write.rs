@@ -312,9 +312,9 @@ impl LocalWrites {
             ops = ops.into_iter().map(|(n, op)| (n, basis.by_difference(n, &op).unwrap_or(op))).collect();
         }
         if planted(Mutant::ExpiredMemberIgnored) {
- ops.iter_mut().for_each(|(_, op)| counter::drop_origin(op));
- }
- if (planted(Mutant::PutRevivesTask) || planted(Mutant::PutLeavesHalf))
+            ops.iter_mut().for_each(|(_, op)| counter::drop_origin(op));
+        }
+        if (planted(Mutant::PutRevivesTask) || planted(Mutant::PutLeavesHalf))
             && matches!(writes, [(_, Write::Put(_))])
             && ops.iter().all(|(_, op)| op.key != EXISTENCE_KEY)
         {

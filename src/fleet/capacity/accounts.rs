@@ -86,6 +86,21 @@ impl<T> Accounts<T> {
         locked(&self.suspected).remove(&(worker.to_owned(), thing.to_owned()));
     }
 
+    /// Forgets the accounts and the suspicions on workers whose capacity is gone. `exists` may lock the replica.
+    pub fn retain(&self, exists: impl Fn(&str) -> bool) {
+        let mut workers: BTreeSet<String> = locked(&self.all).keys().cloned().collect();
+        workers.extend(locked(&self.suspected).iter().map(|(worker, _)| worker.clone()));
+        workers.retain(|worker| !exists(worker));
+        // A workflow that still has an account finishes with it first.
+        locked(&self.all).retain(|worker, held| !workers.contains(worker) || Arc::strong_count(held) > 1);
+        locked(&self.suspected).retain(|(worker, _)| !workers.contains(worker));
+    }
+
+    /// The workers on which this process has an account.
+    pub fn workers(&self) -> Vec<String> {
+        locked(&self.all).keys().cloned().collect()
+    }
+
     pub(super) fn get(&self, worker: &str) -> Option<Arc<WorkerAccount<T>>> {
         locked(&self.all).get(worker).cloned()
     }

@@ -20,11 +20,15 @@
 //!
 //! `ranking` serves searches: a [`Query`] ranks texts by their [`Words`].
 //!
+//! [`statement`] reads items and observations from documents, and [`conflicts`] knows which of them are superseded. A
+//! node and its upkeep both follow the documents with these, and take turns with other members by a [`schedule`].
+//!
 //! `tests/knowledge.rs` measures accuracy and speed. The order in which items arrive does not matter: the same items
 //! give the same findings on every node.
 
 mod align;
 mod compare;
+pub mod conflicts;
 mod contradiction;
 mod grammar;
 pub(crate) mod index;
@@ -32,6 +36,8 @@ pub mod item;
 mod lexicon;
 mod quantity;
 mod ranking;
+pub mod schedule;
+pub mod statement;
 mod text;
 
 pub use compare::{Class, Options, Verdict, Why, compare};

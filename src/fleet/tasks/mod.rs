@@ -42,6 +42,9 @@ pub const ATTEMPTS_MAX: u32 = 1_000;
 /// The maximum length of the error text of a failed attempt, in bytes.
 pub const ERROR_MAX: usize = 4_096;
 
+/// The number of tasks that a bulk operation puts to the voters at once. They share their writes to the disk.
+pub const DECIDED_AT_ONCE: usize = 32;
+
 /// The reason why an operation on a task or a queue failed. Nothing was changed, unless the cause says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

@@ -6,9 +6,10 @@ use folkmoot_core::document::{Address, AddressError};
 use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use serde_json::{Map, Value as Json};
 
+use super::queue_index::QueueIndex;
 use super::{COLLECTION, Ended, Task, TaskError, TaskState, is_task, task};
 use crate::deciding::{DecideError, decide, read_decided};
-use crate::host::{Host, fields};
+use crate::host::{Host, fields, locked};
 use crate::leases::{Grant, lease_of, read_lock, renew};
 use crate::workers::{admit, check_takes_work};
 use crate::write::{WriteError, check_fence};
@@ -56,6 +57,13 @@ impl<H: Host> Tasks<H> {
             self.host.if_intact(|| fields(&self.host, &address).filter(|_| is_task(id))).map_err(WriteError::from)?;
         let (fields, stale) = shown.ok_or_else(|| TaskError::NotFound(id.to_owned()))?;
         Ok(self.task(id, &fields, stale))
+    }
+
+    /// Updates the index of the queues, and reads it. This locks the replica, so the caller must not hold that lock.
+    pub fn with_index<T>(&self, read: impl FnOnce(&mut QueueIndex) -> T) -> T {
+        let mut index = locked(self.host.queue_index());
+        index.look(&self.host);
+        read(&mut index)
     }
 
     /// Reads a task from the fields of its document.

@@ -15,10 +15,6 @@ use crate::data::DataNode;
 use crate::data::read::page;
 use crate::data::write::decision::{DecideError, Decided, Decision};
 
-/// The first voter takes back an expired lock at once. Each further voter waits this much longer than the voter before
-/// it.
-const APART_US: u64 = 1_000_000;
-
 /// The voters of the cluster. A majority of them grants locks, and changes the fields of the type `quorum`.
 #[derive(Clone, Debug)]
 pub struct Quorum {
@@ -90,20 +86,5 @@ impl Quorum {
         let at_us = self.node.inner.replica.read().ballots().watch().takeable_us(name)?;
         let now_us = self.node.now().mono_us;
         Some(Instant::now() + Duration::from_micros(at_us.saturating_sub(now_us)))
-    }
-
-    /// Finds the expired locks that this voter should take back now. Searches only `collection`. Returns the id of each
-    /// locked document, and the length of its lease in milliseconds.
-    pub(crate) fn lapsed(&self, collection: &str) -> Vec<(String, Option<u64>)> {
-        let now_us = self.node.now().mono_us;
-        let replica = self.node.inner.replica.read();
-        let ballots = replica.ballots();
-        let Some(place) = ballots.place(&self.node.id()) else { return Vec::new() };
-        let (prefix, until_us) = (format!("{collection}/"), now_us.saturating_sub(APART_US * place as u64));
-        let lapsed = |name: &str| {
-            let lock = self.lock_accepted(&replica, name)?;
-            Some((name.strip_prefix(&prefix)?.to_owned(), lock.lease_ms))
-        };
-        ballots.watch().all_expired(&prefix, until_us).filter_map(lapsed).collect()
     }
 }

@@ -5,20 +5,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, NodeId};
-use folkmoot_core::engine::members::eviction::NotAgreed;
-use folkmoot_core::engine::members::member::Departure;
+
 use folkmoot_core::engine::message::Refusal;
 use folkmoot_core::engine::paxos::Voter;
 use folkmoot_core::engine::{Liveness, Replica};
-use folkmoot_fleet::Host;
+use folkmoot_fleet::members::{EvictError, evict};
 
 #[cfg(doc)]
 use crate::Cluster;
 use crate::Quorum;
 use crate::cluster::error::ClusterError;
 use crate::cluster::handle::Members;
-use crate::data::write::decision::DecideError;
-use crate::data::write::{DocumentWrite, Durability};
+
 use crate::runtime::settings::RunError;
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
@@ -32,51 +30,6 @@ pub(super) struct ApiUrl(Box<dyn Fn() -> String + Send>);
 impl std::fmt::Debug for ApiUrl {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0())
-    }
-}
-
-/// A copy of this node's data directory announces its own name and addresses under this node's id. This task announces
-/// this node again. So the member document is correct soon after the copy has stopped.
-pub(crate) async fn correct_announcement(members: Members) {
-    /// While both copies run, each of them writes at this interval.
-    const EVERY: Duration = Duration::from_secs(2);
-    let node = &members.node;
-    let (name, own) = (format!("members/{}", node.id()), node.replica().to_string());
-    let has_other_announcer = |replica: &Replica| {
-        let announcer = replica.view(&name).and_then(|mut view| view.fields.remove("replica"));
-        announcer.is_some_and(|announcer| announcer != own)
-    };
-    let is_foreign = |replica: &Replica| {
-        let may_announce = !replica.membership().is_written_off() && replica.check_unfenced().is_ok();
-        may_announce && has_other_announcer(replica)
-    };
-    let mut due = tokio::time::interval(EVERY);
-    while node.inner.until_members(has_other_announcer).await && node.tick(&mut due).await {
-        if node.look(is_foreign) {
-            members.announce_again();
-        }
-    }
-}
-
-/// If this node was evicted or has expired, but still runs, it announces itself and becomes a member again.
-pub(crate) async fn come_back(members: Members) {
-    let node = &members.node;
-    let mut changes = node.inner.members_changed.subscribe();
-    while node.inner.until_members(|replica| replica.membership().is_written_off()).await {
-        tokio::select! {
-            _ = changes.changed() => {}
-            // Try again if the announcement failed.
-            () = tokio::time::sleep(Duration::from_secs(1)) => {}
-            () = node.stopping() => return,
-        }
-        // A node that leaves must not announce itself.
-        if !node.inner.replica.read().membership().is_written_off() || members.state.announced_api.lock().is_none() {
-            continue;
-        }
-        if members.replaced_by().is_none() {
-            tracing::warn!("this node was evicted or expired while it could not be reached; it joins again");
-        }
-        members.announce_again();
     }
 }
 
@@ -111,15 +64,6 @@ pub(crate) async fn found_with_others(members: Members) {
     }
 }
 
-/// True if no name occurs twice among this node and these peers.
-fn have_different_names(replica: &Replica, peers: &[NodeId]) -> bool {
-    let mut owners = BTreeMap::from([(replica.config().name.as_str(), None)]);
-    // A list can name one peer by several addresses.
-    let is_owner =
-        |id| replica.peers().get(id).is_some_and(|peer| *owners.entry(&peer.name).or_insert(Some(id)) == Some(id));
-    peers.iter().all(is_owner)
-}
-
 /// The names that several live members have, each with these members.
 pub(crate) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
     let mut names: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
@@ -130,6 +74,15 @@ pub(crate) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
     }
     names.retain(|_, members| members.len() > 1);
     names
+}
+
+/// True if no name occurs twice among this node and these peers.
+fn have_different_names(replica: &Replica, peers: &[NodeId]) -> bool {
+    let mut owners = BTreeMap::from([(replica.config().name.as_str(), None)]);
+    // A list can name one peer by several addresses.
+    let is_owner =
+        |id| replica.peers().get(id).is_some_and(|peer| *owners.entry(&peer.name).or_insert(Some(id)) == Some(id));
+    peers.iter().all(is_owner)
 }
 
 impl Members {
@@ -256,26 +209,11 @@ impl Members {
 
     /// See [`Cluster::evict`].
     pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), ClusterError> {
-        let (request, now) = (self.node.draw(), self.node.now());
-        let (address, change) = self.node.inner.replica.read().membership().plan_eviction(&member, by, request, now)?;
-        if self.node.inner.is_stopping() {
-            return Err(DecideError::ShuttingDown.into());
-        }
-        let node = self.node.clone();
-        // If the client disconnects after the decision, the departure is still written.
-        self.node
-            .to_end(async move {
-                let outcome = node.inner.ask(|replica, now| replica.ask_fields(address.as_str(), change, now)).await;
-                let agreed = node.inner.replica.read().membership().agreed_to_evict(&outcome);
-                agreed.map_err(|error| match error {
-                    NotAgreed::Quorum(error) => DecideError::Quorum(error),
-                    NotAgreed::Held { holder, token } => DecideError::Held { address: address.clone(), holder, token },
-                })?;
-                let departure = DocumentWrite::edit(address, Departure::Lost.edits());
-                node.write_as_owner(vec![departure], Durability::Local).await?;
-                Ok(())
-            })
-            .await
+        evict(&self.node, member, by).await.map_err(|error| match error {
+            EvictError::NotLost(error) => error.into(),
+            EvictError::Decide(error) => error.into(),
+            EvictError::Write(error) => error.into(),
+        })
     }
 
     /// See [`Cluster::recover_voters`].
@@ -341,6 +279,9 @@ impl Members {
             let name = self.node.inner.name.clone();
             self.node.inner.refused.send_replace(Some(Refusal::NameTaken { name, by }));
             return;
+        }
+        if self.node.inner.replica.read().membership().is_written_off() {
+            tracing::warn!("this node was evicted or expired while it could not be reached; it joins again");
         }
         let (addresses, api) = (self.node.addresses(), api.0());
         let written = self.node.inner.with_replica(|replica, now| replica.announce_self(&addresses, &api, now));

@@ -10,6 +10,5 @@ pub(crate) mod lag;
 pub(crate) mod leave;
 pub mod lock;
 pub(crate) mod membership;
-pub(crate) mod namesakes;
 pub(crate) mod replicas;
 pub(crate) mod second_cluster;

@@ -31,7 +31,7 @@ use super::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::data::sweep::turn;
+use folkmoot_fleet::upkeep::sweep::turn;
 
 /// The maximum number of decision documents to read. Each takes about 20 µs, so all of them take two seconds.
 const DOCUMENTS_MAX: usize = 100_000;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use folkmoot_contract::{CheckpointView, LACKS_DATA};
@@ -10,8 +10,8 @@ use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::Now;
 use folkmoot_fleet::capacity::Accounts;
-use folkmoot_fleet::presence::Contacts;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
+use folkmoot_fleet::upkeep::Tables;
 use futures::future::BoxFuture;
 use serde_json::Value as Json;
 use tokio::time::Interval;
@@ -19,7 +19,6 @@ use tokio::time::Interval;
 use super::advisor::Training;
 use super::conflicts::Tracker;
 use super::drafting::Drafting;
-use super::expiry::{NotedAges, SavingAges};
 use super::filtered::Sessions;
 use super::find::Searches;
 use super::idempotency::{KeyBudget, KeyRetention, KeyedRequest};
@@ -29,6 +28,7 @@ use crate::Node;
 use crate::runtime::driver::ConflictListener;
 use crate::runtime::handle::Runtime;
 use crate::runtime::supervisor::Supervisor;
+use crate::store::DataDir;
 
 /// The runtime of a node with its documents. Every handle and background task builds on one. Unlike a [`Node`], it does
 /// not keep the node running.
@@ -44,10 +44,12 @@ pub struct DataNode {
 pub(crate) struct DataState {
     pub drafting: Drafting,
     pub conflicts: Tracker,
-    pub noted_ages: NotedAges,
-    pub saving_ages: SavingAges,
+    /// Weak, because the directory must be unlocked when the node has stopped.
+    pub(super) dir: Weak<DataDir>,
+    /// Locked while a background task saves a note. The data directory stays locked for that time.
+    pub saving: Arc<tokio::sync::Mutex<()>>,
     pub filtered: Sessions,
-    pub contacts: Contacts,
+    pub tables: Tables,
     pub(super) open_group: OpenGroup,
     pub(super) training: Training,
     pub(super) idempotency: KeyBudget,
@@ -69,16 +71,16 @@ pub(crate) struct Extensions {
 pub(crate) type FindCheckpoint = Box<dyn Fn(String) -> BoxFuture<'static, Option<CheckpointView>> + Send + Sync>;
 
 impl DataState {
-    pub fn new(key_retention: KeyRetention, extensions: Extensions) -> Arc<Self> {
-        let (drafting, conflicts, noted_ages, saving_ages, filtered) = Default::default();
+    pub fn new(key_retention: KeyRetention, extensions: Extensions, dir: Weak<DataDir>) -> Arc<Self> {
+        let (drafting, conflicts, saving, filtered) = Default::default();
         let (training, searches, queue_index, accounts) = Default::default();
         let idempotency = KeyBudget::new(key_retention);
         Arc::new(Self {
             drafting,
-            contacts: Contacts::default(),
+            tables: Tables::default(),
             conflicts,
-            noted_ages,
-            saving_ages,
+            dir,
+            saving,
             filtered,
             open_group: OpenGroup::default(),
             training,

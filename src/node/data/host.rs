@@ -1,23 +1,30 @@
-//! Runs the workflows of [`folkmoot_fleet`] with the engine of the node.
+//! Runs the workflows and the upkeep of [`folkmoot_fleet`] with the engine of the node.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_core::document::{Address, DocumentView, Edit, Write};
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{QuorumRequest, QuorumResult};
-use folkmoot_core::engine::{Now, Replica};
+use folkmoot_core::engine::{Now, Replica, write};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::Accounts;
 use folkmoot_fleet::host::FellBehind;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
+use folkmoot_fleet::upkeep::{Note, Tables, UpkeepHost};
 use futures::FutureExt;
 
 use crate::Broken;
 use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Origin, WriteError};
+use crate::runtime::supervisor::run_blocking;
+use crate::store::durable;
+
+/// The file of [`Note::Namesakes`] in the data directory.
+const NAMESAKES: &str = "namesakes";
 
 impl Host for DataNode {
     type Time = Instant;
@@ -109,5 +116,87 @@ impl Host for DataNode {
 
     fn planted(&self, _: Mutant) -> bool {
         false
+    }
+}
+
+impl UpkeepHost for DataNode {
+    fn tables(&self) -> &Tables {
+        &self.state.tables
+    }
+
+    fn member_changes(&self) -> u64 {
+        self.inner.member_changes()
+    }
+
+    async fn members_changed_since(&self, changes: u64) {
+        // This cannot fail, because the runtime has a sender.
+        let _ = self.inner.members_changed.subscribe().wait_for(|count| *count != changes).await;
+    }
+
+    async fn changed_among(
+        &self,
+        changes: &mut u64,
+        is_wanted: fn(&str) -> bool,
+        wait: Duration,
+    ) -> Option<BTreeSet<Arc<str>>> {
+        // Other documents neither wake a follower, nor make it lose its position while it sleeps.
+        let follower = self.inner.ring.follow(is_wanted);
+        let (mut position, mut names) = self.inner.ring.documents_since(Some(*changes), &follower);
+        if !wait.is_zero() && names.as_ref().is_some_and(BTreeSet::is_empty) {
+            _ = tokio::time::timeout(wait, follower.changed()).await;
+            (position, names) = self.inner.ring.documents_since(Some(position), &follower);
+        }
+        *changes = position;
+        names
+    }
+
+    fn read_view(&self, name: &str) -> Option<DocumentView> {
+        Some(self.read(&Address::parse(name).ok()?).ok()?.document?.view)
+    }
+
+    fn takes_writes(&self) -> bool {
+        self.check_node().is_ok()
+    }
+
+    #[track_caller]
+    fn with_replica<R>(&self, step: impl FnOnce(&mut Replica, Now) -> R) -> Option<R> {
+        self.inner.with_replica(step).ok()
+    }
+
+    #[track_caller]
+    fn remove_by(
+        &self,
+        select: impl FnOnce(&mut Replica, Now) -> Vec<Address>,
+        remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), write::WriteError>,
+    ) -> Result<(), WriteError> {
+        self.inner.with_replica(|replica, now| {
+            let selected = select(replica, now);
+            self.check_not_stopping()?;
+            remove(replica, &selected, now).map_err(|error| WriteError::of(&[], error))
+        })?
+    }
+
+    fn load(&self, note: Note) -> Option<Vec<u8>> {
+        let dir = self.state.dir.upgrade()?;
+        match note {
+            Note::Ages => dir.ages().ok()?,
+            Note::Namesakes => std::fs::read(dir.path().join(NAMESAKES)).ok(),
+        }
+    }
+
+    async fn save(&self, note: Note, bytes: Vec<u8>) -> Result<(), String> {
+        let saving = self.state.saving.clone().lock_owned().await;
+        let Some(dir) = self.state.dir.upgrade().filter(|_| !self.inner.is_stopping()) else { return Ok(()) };
+        run_blocking(move || {
+            let saved = match note {
+                Note::Ages => dir.save_ages(&bytes).map_err(|error| error.to_string()),
+                Note::Namesakes => {
+                    durable::write_file(&dir.path().join(NAMESAKES), &bytes, 0o600).map_err(|error| error.to_string())
+                }
+            };
+            drop((dir, saving));
+            saved
+        })
+        .await
     }
 }

@@ -1,4 +1,4 @@
-//! Documents: reads, searches, writes, watches, schemas, expiry, conflicts, past states and imports.
+//! Documents: reads, searches, writes, watches, schemas, conflicts, past states and imports.
 //!
 //! Start with [`DataNode`], then [`read`] and [`write`](mod@write).
 
@@ -6,7 +6,8 @@ pub(crate) mod advisor;
 pub(crate) mod collection;
 pub mod conflicts;
 pub(crate) mod drafting;
-pub(crate) mod expiry;
+#[cfg(test)]
+mod expiry_tests;
 pub mod filtered;
 pub mod find;
 mod handle;
@@ -19,7 +20,7 @@ pub(crate) mod plan;
 pub mod read;
 pub(crate) mod reserved;
 pub mod schemas;
-pub(crate) mod sweep;
+
 pub mod watch;
 pub mod write;
 

@@ -11,6 +11,7 @@ use folkmoot_core::document::schema::{EMBEDDING_FIELDS, line_of};
 use folkmoot_core::document::{Address, DocumentView, Field, Schema, SchemaError, builtin, collections, path};
 use folkmoot_core::engine::schemas::{COLLECTION as SCHEMAS, DEFINITION, Origin};
 use folkmoot_core::query::Path;
+use folkmoot_fleet::upkeep::marking::check_ttl_delete;
 use serde_json::{Map, Value as Json};
 
 #[cfg(doc)]
@@ -96,26 +97,6 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
         let begin = bad.text.lines().next().unwrap_or_default();
         error(text.lines().position(|line| line.contains(begin)).map(|line| line + 1), bad.to_string())
     })
-}
-
-/// Checks that a timer may delete the documents of this collection.
-pub(crate) fn check_ttl_delete(collection: &str, schema: &Schema) -> Result<(), String> {
-    if collections::find(collection).is_some() {
-        return Err(format!(
-            "`{collection}` cannot have `ttl_delete`, because the built-in commands need its documents: use another \
-             collection"
-        ));
-    }
-    if let Some((name, _)) = schema.fields.iter().find(|(_, field)| field.kind == FieldKind::Quorum) {
-        return Err(format!(
-            "`ttl_delete` would let one node delete the field `{name}`, which a quorum decides: move the field to \
-             another collection"
-        ));
-    }
-    if schema.fields.values().all(|field| field.ttl_ms.is_none()) {
-        return Err("`ttl_delete` needs a field with `ttl_ms`: add it to the field that your writers renew".to_owned());
-    }
-    Ok(())
 }
 
 /// Compares existing documents with a schema that is not declared yet.

@@ -102,7 +102,8 @@ impl Agents {
 
     fn read(&self, agent: &str, resolved: &ResolvedDocument) -> Agent {
         let (fields, presence) = (&resolved.view.fields, Presence::AGENT);
-        let contact = address(&self.task, agent).ok().and_then(|address| self.node.state.contacts.last(&address));
+        let contact =
+            address(&self.task, agent).ok().and_then(|address| self.node.state.tables.contacts.last(&address));
         let mut agent = Agent::of(&self.task, agent, fields, resolved.is_current(presence.heartbeat));
         agent.heartbeat_ms = presence.recorded_ms(fields).max(contact.map(|at| at.wall_ms));
         agent

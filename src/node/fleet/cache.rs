@@ -12,11 +12,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::data::DataNode;
-use crate::data::sweep::turn;
-use crate::runtime::metrics::{Metric, counter, gauge, labelled};
 
-/// The interval of the cleanup. An expired entry is never returned, so this only decides when its memory is freed.
-const EVERY: Duration = Duration::from_secs(2);
+use crate::runtime::metrics::{Metric, counter, gauge, labelled};
 
 /// The cache of this node.
 #[derive(Clone, Debug)]
@@ -74,20 +71,6 @@ impl Cache {
             removals("expired", now.expired),
             removals("invalidated", now.invalidated),
         ]
-    }
-}
-
-/// Removes expired entries and copies until the node stops.
-pub(crate) async fn sweep(cache: Cache) {
-    let node = &cache.0.host;
-    let mut due = tokio::time::interval(EVERY);
-    while node.tick(&mut due).await {
-        // Finding the turn visits the members. Only copies need it.
-        let turn = if node.inner.has_documents(&[cache::COLLECTION]) { turn(&node.inner.replica.read()) } else { 0 };
-        let delay = 2 * EVERY * turn as u32;
-        if let Err(error) = cache.remove_expired(delay) {
-            tracing::debug!(%error, "expired copies of the cache stay for now");
-        }
     }
 }
 

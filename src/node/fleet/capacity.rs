@@ -1,34 +1,26 @@
 //! The Rust API for the capacity of workers. [`folkmoot_fleet::capacity`] explains how the limits are
 //! enforced.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
-
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::Address;
-use folkmoot_core::document::address::collection_of;
+use folkmoot_core::engine::Replica;
+
 use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacity, CapacityError, Escrow, Placed};
 pub use folkmoot_fleet::capacity::{Reclaimed, Released};
-use folkmoot_fleet::workers::declared_capacity;
-use folkmoot_fleet::{Host, capacity, vms};
+use folkmoot_fleet::upkeep::free_name;
+use folkmoot_fleet::workers::{declared_capacity, node_of};
+use folkmoot_fleet::{Host, capacity};
 use serde_json::{Map, Value as Json, json};
 
 use crate::data::DataNode;
 use crate::data::import::ImportError;
 use crate::data::write::decision::DecideError;
-use crate::fleet::vms::Vms;
+
 use crate::runtime::metrics::{Metric, gauge, labelled};
 
 /// The maximum number of workers that the metric `folkmoot_capacity_void` covers. More workers would slow down a
 /// scrape.
 const COUNTED_MAX: usize = 256;
-/// Interval of the periodic work on capacities. A release by another node takes effect within this time.
-const EVERY: Duration = Duration::from_millis(500);
-/// The maximum number of workers to handle in one interval. The next interval continues with the next workers. So a
-/// thousand workers take less than ten seconds.
-const WORKERS_AT_ONCE: usize = 64;
-/// The pause between two rounds over all workers, while nothing changes and no work waits.
-const IDLE_PAUSE: Duration = Duration::from_secs(60);
 
 /// The capacity of the cluster's workers.
 #[derive(Clone, Debug)]
@@ -43,7 +35,11 @@ impl Capacities {
     /// Capacities that this version cannot read are left out.
     pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Capacity>, Option<String>), CapacityError> {
         let (items, next) = self.0.host.list(COLLECTION, "", after, limit)?;
-        let items = items.iter();
+        // The capacity of an expired host is hidden, like its worker.
+        let has_expired =
+            |replica: &Replica, id: &str| node_of(replica, id).is_some_and(|it| replica.members().has_expired(&it));
+        let items = items.iter().filter(|(worker, _)| !self.0.host.look(|replica| has_expired(replica, worker)));
+
         let read =
             items.map(|(worker, resolved)| Capacity::of(worker, &resolved.view.fields, !resolved.stale.is_empty()));
         Ok((read.filter_map(Result::ok).collect(), next))
@@ -65,6 +61,7 @@ impl Capacities {
     /// allotted.
     pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<Escrow, CapacityError> {
         capacity::check_amounts(limits)?;
+        free_name(&self.0.host, worker, false).await?;
         if self.read(worker).is_err() {
             // Check for a quorum first. Without a quorum, the new document would be left without limits.
             self.0.host.inner.replica.read().membership().check_quorum().map_err(DecideError::from)?;
@@ -95,62 +92,6 @@ impl Capacities {
         let help = "Reservations that are void, because the right of their replica was taken back";
         rights.chain([gauge("folkmoot_capacity_void", help, void as f64)]).collect()
     }
-}
-
-/// Does the periodic work on all capacities until the node stops.
-pub(crate) async fn maintain(node: DataNode) {
-    let mut due = tokio::time::interval(EVERY);
-    let mut after: Option<String> = None;
-    // The last error for each worker. An error is logged once, not twice a second.
-    let mut logged: BTreeMap<String, CapacityError> = BTreeMap::new();
-    let follower = node.inner.ring.follow(|name| [COLLECTION, vms::COLLECTION].contains(&collection_of(name)));
-    // The start of the last round, and the changes of the members until then. `None` if that round left work undone.
-    let (mut position, mut complete) = (None, None::<(Instant, u64)>);
-    while node.inner.until_documents(&[COLLECTION]).await && node.tick(&mut due).await {
-        if after.is_none() {
-            let (newest, changed) = node.inner.ring.documents_since(position, &follower);
-            position = Some(newest);
-            let members = node.inner.member_changes();
-            let is_recent = complete.is_some_and(|(at, before)| at.elapsed() < IDLE_PAUSE && before == members);
-            if is_recent && changed.is_some_and(|names| names.is_empty()) && !node.accounts().has_work() {
-                continue;
-            }
-            complete = Some((Instant::now(), members));
-        }
-        let could_decide = may_decide(&node);
-        let capacities = Capacities::of(&node);
-        let Ok((read, next)) = capacities.list(after.as_deref(), WORKERS_AT_ONCE) else { return };
-        after = next;
-        for capacity in read {
-            let maintained = match capacities.0.maintain(&capacity).await {
-                Ok(()) => Vms::of(&node).0.leave_unused_room(&capacity).await,
-                failed => failed,
-            };
-            if maintained.is_err() {
-                complete = None;
-            }
-            match maintained {
-                Ok(()) => drop(logged.remove(&capacity.worker)),
-                Err(error) if logged.get(&capacity.worker) == Some(&error) => {}
-                Err(error) => {
-                    tracing::warn!(worker = capacity.worker, %error,
-                        "cannot update the capacity of a worker; trying again");
-                    logged.insert(capacity.worker, error);
-                }
-            }
-        }
-        if !could_decide || !may_decide(&node) {
-            complete = None;
-        }
-    }
-}
-
-/// False while the periodic work leaves out its decisions.
-fn may_decide(node: &DataNode) -> bool {
-    node.look(|replica| {
-        let membership = replica.membership();
-        membership.has_quorum() && membership.has_caught_up() && membership.is_up_to_date(node.now())
-    })
 }
 
 /// The workflows that the simulator runs too.

@@ -1,11 +1,6 @@
-//! Measures this host every two seconds, and keeps it listed as the worker `workers/<name>`.
+//! Measures this host, for the worker `workers/<name>`.
 
-use folkmoot_core::document::{Address, Write};
-use folkmoot_core::engine::Replica;
-use folkmoot_fleet::Host;
-use folkmoot_fleet::presence::Presence;
-use folkmoot_fleet::workers::measured::{self, EVERY};
-use folkmoot_fleet::workers::{COLLECTION, node_of};
+use folkmoot_fleet::upkeep::workers::{Machine, report_host};
 use serde_json::{Value as Json, json};
 use sysinfo::{Disks, System};
 
@@ -15,54 +10,37 @@ use crate::runtime::supervisor::run_blocking;
 /// The disks are measured only each time of so many, because the list of mounts can be long.
 const DISKS_EVERY: usize = 5;
 
-/// The number of reports that wait for the removal of an earlier worker.
-const REMOVAL_WAITS_MAX: usize = 8;
-
 type Values = Vec<(&'static str, Json)>;
 
-/// Runs until the node stops. If a write fails, the next measurement repeats it.
-pub(crate) async fn report(node: DataNode) {
-    let Ok(address) = Address::new(COLLECTION, node.name()) else {
-        tracing::warn!(name = node.name(), "the node's name is not a valid document id, so its host is not reported");
-        return;
-    };
-    let mut system = match System::new() {
-        Ok(system) => system,
-        Err(error) => return tracing::warn!(%error, "cannot measure this host, so it is not reported"),
-    };
-    let (mut disk, mut round, mut is_starting) = (Vec::new(), 0_usize, true);
-    let mut waits = 0..REMOVAL_WAITS_MAX;
-    let mut due = tokio::time::interval(EVERY);
-    while node.tick(&mut due).await {
-        // The first report must know what the cluster has about a worker of this name.
-        if !node.inner.wait_until(EVERY, || node.look(|replica| replica.membership().has_data())).await {
-            continue;
+struct ThisMachine {
+    system: System,
+    disk: Values,
+    measurements: usize,
+}
+
+impl Machine for ThisMachine {
+    async fn measure(&mut self) -> Values {
+        if self.measurements.is_multiple_of(DISKS_EVERY) {
+            self.disk = run_blocking(read_disk).await;
         }
-        if is_starting && waits.next().is_some() && node.look(awaits_removal) {
-            continue;
-        }
-        if round.is_multiple_of(DISKS_EVERY) {
-            disk = run_blocking(read_disk).await;
-        }
-        round += 1;
-        let values = [read_system(&mut system), disk.clone()].concat();
-        let _ = node.inner.with_replica(|replica, now| replica.set_host_metrics(&measured::encode(&values, now), now));
-        let edits = node.look(|replica| {
-            let edits =
-                measured::report(replica, &address, &values, is_starting, || System::host_name().ok(), node.now());
-            node.state.contacts.note(&address, &Presence::WORKER.due(replica, address.as_str()), edits, node.now())
-        });
-        match if edits.is_empty() { Ok(()) } else { node.write_by(|_| vec![(address.clone(), Write::Upsert(edits))]) } {
-            Ok(()) => is_starting = false,
-            Err(error) => tracing::debug!(%error, "cannot write the report of this host"),
-        }
+        self.measurements += 1;
+        [read_system(&mut self.system), self.disk.clone()].concat()
+    }
+
+    fn hostname(&self) -> Option<String> {
+        System::host_name().ok()
     }
 }
 
-/// True if the worker with this node's name still belongs to another, ephemeral member. It is removed in a moment.
-fn awaits_removal(replica: &Replica) -> bool {
-    let earlier = node_of(replica, &replica.config().name).filter(|node| *node != replica.id().node);
-    earlier.is_some_and(|node| replica.members().is_ephemeral(&node))
+/// Runs until the node stops.
+pub(crate) async fn report(node: DataNode) {
+    match System::new() {
+        Ok(system) => {
+            let machine = ThisMachine { system, disk: Vec::new(), measurements: 0 };
+            node.inner.unless_stopping(report_host(node.clone(), machine)).await;
+        }
+        Err(error) => tracing::warn!(%error, "cannot measure this host, so it is not reported"),
+    }
 }
 
 /// Reads only files of the kernel that are in memory. Values that the host does not provide are left out.

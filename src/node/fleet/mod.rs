@@ -3,16 +3,15 @@
 pub(crate) mod agents;
 pub(crate) mod cache;
 pub(crate) mod capacity;
-pub(crate) mod departed;
-pub(crate) mod finished_tasks;
+
 pub(crate) mod host;
 pub(crate) mod instances;
 pub mod knowledge;
-pub(crate) mod leases;
+
 pub(crate) mod messages;
 pub(crate) mod presence;
 pub(crate) mod services;
-pub(crate) mod silent_workers;
+
 pub(crate) mod tasks;
 mod vm_status;
 pub(crate) mod vms;

@@ -7,29 +7,23 @@ use std::time::{Duration, Instant};
 
 use folkmoot_contract::QueueRetried;
 use folkmoot_core::document::Address;
-use folkmoot_core::engine::Replica;
-use folkmoot_fleet::host::locked;
+
 pub use folkmoot_fleet::tasks::queue_index::Depth;
 use folkmoot_fleet::tasks::queue_index::{QueueActivity, QueueIndex};
 use folkmoot_fleet::tasks::working::address;
 use folkmoot_fleet::tasks::{
-    COLLECTION, Ended, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_queue,
+    DECIDED_AT_ONCE, Ended, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_queue,
     is_task, retention,
 };
 use folkmoot_fleet::{Host, tasks};
 use futures::future::join_all;
 use serde_json::Value as Json;
 
-use crate::cluster::ballots::Quorum;
 use crate::cluster::lock::{LockGuard, keep};
 use crate::data::DataNode;
 use crate::data::read::page;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteError};
 
-/// The maximum number of tasks that a voter requeues or cancels in one round.
-const TIDIED_MAX: usize = 64;
-/// The number of tasks that a bulk operation puts to the voters at once. They share their writes to the disk.
-pub(crate) const DECIDED_AT_ONCE: usize = 32;
 /// The number of tasks that one call retries. It takes 8 rounds of decisions, so a few seconds on slow links.
 const RETRIED_MAX: usize = 8 * DECIDED_AT_ONCE;
 
@@ -68,8 +62,9 @@ impl Queue {
     /// The counts of this queue, and how long its tasks have waited.
     pub fn activity(&self) -> Result<QueueActivity, TaskError> {
         let node = &self.0.host;
-        Ok(node
-            .if_intact(|| Tasks::of(node).with_index(|index| index.activity_of(&self.0.name, node.now().mono_ms())))?)
+        Ok(node.if_intact(|| {
+            Tasks::of(node).0.with_index(|index| index.activity_of(&self.0.name, node.now().mono_ms()))
+        })?)
     }
 
     /// How long this queue keeps finished tasks.
@@ -149,13 +144,13 @@ impl Tasks {
         after: Option<&str>,
         limit: usize,
     ) -> (Vec<Arc<str>>, Option<String>) {
-        page(self.with_index(|index| index.ids(filter, after, limit.saturating_add(1))), limit, |id| id)
+        page(self.0.with_index(|index| index.ids(filter, after, limit.saturating_add(1))), limit, |id| id)
     }
 
     /// The queues with tasks, and the number of tasks in each state, as this node knows them.
     pub fn queues(&self) -> Result<Vec<(String, Depth)>, TaskError> {
         let depths = |index: &mut QueueIndex| index.depths().map(|(queue, depth)| (queue.to_owned(), depth)).collect();
-        Ok(self.0.host.if_intact(|| self.with_index(depths))?)
+        Ok(self.0.host.if_intact(|| self.0.with_index(depths))?)
     }
 
     /// The activity of each queue that has tasks or settings, sorted by name.
@@ -163,18 +158,11 @@ impl Tasks {
         Ok(self.0.host.if_intact(|| {
             let with_settings = self.0.host.documents(retention::COLLECTION, None);
             let empty = with_settings.map(|(queue, _)| QueueActivity { queue, ..QueueActivity::default() });
-            let with_tasks = self.with_index(|index| index.activity(self.0.host.now().mono_ms()));
+            let with_tasks = self.0.with_index(|index| index.activity(self.0.host.now().mono_ms()));
             let mut by_name = BTreeMap::new();
             by_name.extend(empty.chain(with_tasks).map(|activity| (activity.queue.clone(), activity)));
             by_name.into_values().collect()
         })?)
-    }
-
-    /// Updates the index, and reads it. This locks the replica, so the caller must not hold that lock.
-    pub(crate) fn with_index<T>(&self, read: impl FnOnce(&mut QueueIndex) -> T) -> T {
-        let mut index = locked(self.0.host.queue_index());
-        index.look(&self.0.host);
-        read(&mut index)
     }
 
     /// Renews the lease until the returned guard is dropped. The guard reports when the work must stop.
@@ -187,48 +175,6 @@ impl Tasks {
         self.get(id)?;
         let write = DocumentWrite::edit(address(id)?, vec![Task::progress(progress)]);
         Ok(self.0.host.keep_up(vec![write], Durability::Local).await?)
-    }
-
-    /// Requeues a task if this voter saw that its worker's lease ended. Also cancels an unclaimed task if somebody
-    /// requested its cancellation.
-    pub(crate) async fn tidy(&self) {
-        for id in
-            self.on_queue_index(|queue_index, _| queue_index.unwanted().take(TIDIED_MAX).map(str::to_owned).collect())
-        {
-            if let Err(error) = self.0.discard(&id).await {
-                tracing::debug!(task = id, %error, "not cancelled yet");
-            }
-        }
-        // Each voter does this, because the first one may be off. It is rare.
-        let is_voter = self.0.host.look(|replica| replica.ballots().is_voter(&self.0.host.id()));
-        let limit = if is_voter { DECIDED_AT_ONCE } else { 0 };
-        let reused: Vec<_> = self.with_index(|index| index.with_leftovers().take(limit).map(str::to_owned).collect());
-        // After a failure, the next round tries again.
-        join_all(reused.iter().map(|id| retention::clear_leftovers(&self.0, id))).await;
-        let mut lapsed: Vec<_> = Quorum::of(&self.0.host).lapsed(COLLECTION).into_iter().map(|(id, _)| id).collect();
-        // A worker that released the lock no longer has the task, even if the document still names the worker.
-        lapsed.extend(self.on_queue_index(|queue_index, replica| {
-            let has_worker = |id: &&str| replica.ballots().is_lock_held(&format!("{COLLECTION}/{id}"));
-            queue_index.held().filter(|id| !has_worker(id)).map(str::to_owned).collect()
-        }));
-        // Somebody may hold a lock with this name without having claimed the task.
-        lapsed.retain(|id| self.get(id).is_ok_and(|task| task.state.is_held()));
-        for id in lapsed.into_iter().take(TIDIED_MAX) {
-            match self.0.take_back(&id).await {
-                Ok(task) => tracing::warn!(task = id, state = %task.state, "the lease of the task's worker ran out"),
-                // The worker renewed in time, another voter was faster, or the lock belongs to no task.
-                Err(error) => tracing::debug!(task = id, %error, "left as it is"),
-            }
-        }
-    }
-
-    /// Runs `select` if this node is the first voter. Other nodes get an empty list, so only one node does the work.
-    fn on_queue_index(&self, select: impl FnOnce(&QueueIndex, &Replica) -> Vec<String>) -> Vec<String> {
-        self.with_index(|index| {
-            let replica = self.0.host.inner.replica.read();
-            let is_first = replica.ballots().place(&self.0.host.id()) == Some(0);
-            if is_first { select(index, &replica) } else { Vec::new() }
-        })
     }
 }
 

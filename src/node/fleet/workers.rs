@@ -7,10 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use folkmoot_contract::WorkerWork;
-use folkmoot_core::document::{Address, AddressError, Edit, Write};
-use folkmoot_core::engine::{Now, Replica};
+use folkmoot_core::document::{Address, AddressError, Edit};
+use folkmoot_core::engine::Replica;
 use folkmoot_fleet::capacity::Amounts;
 use folkmoot_fleet::presence::Presence;
+use folkmoot_fleet::upkeep::free_name;
+pub use folkmoot_fleet::upkeep::workers::note_worker;
 use folkmoot_fleet::workers::automatic::Contact;
 use folkmoot_fleet::workers::metrics::{Ranking, Summary, rank};
 use folkmoot_fleet::workers::{
@@ -68,6 +70,9 @@ impl Workers {
     /// must send each heartbeat before the previous heartbeat expires.
     pub async fn register(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkerError> {
         let (address, now_ms) = (address(id)?, self.node.wall_ms());
+        // A wrong `spec` must remove nothing.
+        update(None, spec)?;
+        free_name(&self.node, id, true).await?;
         self.change_limits(id, spec).await?;
         let beat = Heartbeat::new(&self.node, Presence::WORKER, &address);
         let change = |resolved: Option<ResolvedDocument>| {
@@ -79,6 +84,8 @@ impl Workers {
 
     /// Changes the capacity and labels. Does not count as a heartbeat.
     pub async fn update(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkerError> {
+        update(None, spec)?;
+        free_name(&self.node, id, false).await?;
         self.get(id)?;
         self.change_limits(id, spec).await?;
         self.edit(id, |worker| update(Some(worker), spec)).await
@@ -86,7 +93,6 @@ impl Workers {
 
     /// Once a worker has limits, only a quorum can change its capacity.
     async fn change_limits(&self, id: &str, spec: &WorkerSpec) -> Result<(), WorkerError> {
-        update(None, spec)?;
         if let Some((wanted, _)) = spec.capacity.as_ref().zip(self.limits(id)).filter(|(wanted, now)| *wanted != now) {
             Capacities::of(&self.node).set_limits(id, &wanted.0.clone().into_iter().collect()).await?;
         }
@@ -146,6 +152,7 @@ impl Workers {
 
     /// Gives a worker no new tasks, VMs or reservations. It keeps those that it has: see [`Workers::work`].
     pub async fn drain(&self, id: &str) -> Result<Receipt, WorkerError> {
+        free_name(&self.node, id, false).await?;
         // A host without a node is known only through its workers.
         let is_on_it =
             |(name, resolved): (String, ResolvedDocument)| self.worker(&name, &resolved).hosts().any(|host| host == id);
@@ -235,12 +242,12 @@ impl Workers {
     }
 
     fn claimed_by(&self, id: &str) -> BTreeSet<String> {
-        Tasks::of(&self.node).with_index(|index| index.held_by().get(id).cloned()).unwrap_or_default()
+        Tasks::of(&self.node).0.with_index(|index| index.held_by().get(id).cloned()).unwrap_or_default()
     }
 
     /// Locks the replica, so a write must not call it while it plans its edits.
     fn with_metrics(&self, mut worker: Worker, resolved: &ResolvedDocument) -> Worker {
-        let contact = address(&worker.id).ok().and_then(|address| self.node.state.contacts.last(&address));
+        let contact = address(&worker.id).ok().and_then(|address| self.node.state.tables.contacts.last(&address));
         worker.heartbeat_ms = worker.heartbeat_ms.max(contact.map(|at| at.wall_ms));
         self.node.look(|replica| {
             worker.metrics = metrics::read(replica, &worker.id, &resolved.view.fields, self.node.now());
@@ -338,28 +345,6 @@ impl Workers {
             Ok(WriteBody::Edits(edits(&self.worker(id, &resolved))?))
         };
         self.node.change(&address(id)?, Missing::Refuse, Durability::Local, change).await
-    }
-}
-
-/// Adds the worker that sent a request, or renews its heartbeat. A failure does not stop its work.
-pub fn note_worker(node: &DataNode, contact: Contact<'_>) {
-    let Ok(address) = address(contact.worker) else { return };
-    let (presence, now) = (Presence::WORKER, node.now());
-    let plan = |replica: &Replica| {
-        let (name, contacts) = (address.as_str(), &node.state.contacts);
-        let is_recent = |last: Now| now.mono_ms() < last.mono_ms() + presence.ttl_ms(replica, name) / 3;
-        if contacts.last(&address).is_some_and(is_recent) && replica.state().is_visible(name) {
-            return Vec::new();
-        }
-        let edits = contact.edits(replica, &address, now);
-        edits.map(|edits| contacts.note(&address, &presence.due(replica, name), edits, now)).unwrap_or_default()
-    };
-    // Most requests need no write, and so no write lock.
-    let edits = node.look(plan);
-    if !edits.is_empty()
-        && let Err(error) = node.write_by(|_| vec![(address.clone(), Write::Upsert(edits))])
-    {
-        tracing::debug!(worker = contact.worker, %error, "cannot write the heartbeat of a worker");
     }
 }
 

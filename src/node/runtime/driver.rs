@@ -219,22 +219,16 @@ impl Runtime {
     }
 
     fn on_event(&self, event: Event, replica: &Replica) {
-        if let Event::Liveness { .. }
-        | Event::Partitioned(_)
-        | Event::Neighbours
-        | Event::AtWork
-        | Event::ClusterKnown(_)
-        | Event::VotersChanged(_) = event
-        {
+        let concerns_members = event.concerns_members();
+        if concerns_members {
             let misses_members = replica.cluster().is_none() || !replica.membership().unreachable().is_empty();
             self.misses_members.store(misses_members, Ordering::Relaxed);
             self.on_members_changed();
         }
         match event {
             Event::Changed(names) => {
-                if names.iter().any(|name| name.starts_with("members/")) {
+                if concerns_members {
                     self.write_book(replica);
-                    self.on_members_changed();
                 }
                 self.ring.push(&names);
                 self.ring.set_rule_changes(replica.schemas().rule_changes());

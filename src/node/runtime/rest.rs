@@ -1,12 +1,10 @@
-//! Lets background tasks sleep while they have no work.
-//!
-//! A node runs on every host, and waking a thread costs more than most checks. So a task waits for the event that gives
-//! it work. The timers that remain fire together.
+//! Lets the background tasks of the node sleep while they have no work, as [`waiting`](folkmoot_fleet::upkeep::waiting)
+//! does for the upkeep.
 
 use std::time::Duration;
 
-use folkmoot_core::document::address::collection_of;
 use folkmoot_core::engine::Replica;
+use folkmoot_fleet::upkeep::waiting::next_tick;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::handle::Runtime;
@@ -54,26 +52,6 @@ impl Runtime {
         self.unless_stopping(async { while !holds() && changes.changed().await.is_ok() {} }).await
     }
 
-    /// True if one of these collections has a document.
-    pub fn has_documents(&self, collections: &[&str]) -> bool {
-        let replica = self.replica.read();
-        collections.iter().any(|collection| replica.state().visible_in(collection).next().is_some())
-    }
-
-    /// Waits until one of these collections has a document. Returns false once the node stops.
-    pub async fn until_documents(&self, collections: &'static [&'static str]) -> bool {
-        let found = async {
-            loop {
-                let position = self.ring.count();
-                if self.has_documents(collections) {
-                    return;
-                }
-                self.ring.changed_after(position, move |name| collections.contains(&collection_of(name))).await;
-            }
-        };
-        self.unless_stopping(found).await
-    }
-
     /// A number that rises with each change of a document, a conflict or the members.
     pub fn activity(&self) -> u64 {
         self.ring.count() + self.member_changes()
@@ -94,12 +72,6 @@ impl Runtime {
         };
         self.unless_stopping(changed).await
     }
-}
-
-/// The first multiple of `period` that is more than half a period after `now`.
-fn next_tick(now: Duration, period: Duration) -> Duration {
-    let later = now + period / 2;
-    later + period - Duration::from_nanos((later.as_nanos() % period.as_nanos()) as u64)
 }
 
 #[cfg(test)]
@@ -124,15 +96,15 @@ mod tests {
         let put = async |collection: &str| {
             node.collection::<Json>(collection).unwrap().put("a", &json!({})).await.unwrap();
         };
-        let mut found = Box::pin(data.inner.until_documents(&["own"]));
+
         let mut changed = Box::pin(data.changed_in(start, "own/"));
         let mut never = Box::pin(data.changed_in(start, "none/"));
         for _ in 0..2 {
-            assert!((&mut found).now_or_never().is_none() && (&mut changed).now_or_never().is_none());
+            assert!((&mut changed).now_or_never().is_none());
             put("other").await;
         }
         put("own").await;
-        assert!(found.await);
+
         changed.await;
         // The change is older than this call.
         data.changed_in(start, "own/").await;

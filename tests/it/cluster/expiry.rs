@@ -122,12 +122,14 @@ async fn a_new_host_with_the_name_of_an_ephemeral_one_has_only_what_it_registers
 
     let new = launch.start().await;
     new.http.shows("/v1/docs/instances/web/node-1/again", |_| true).await;
+    // A boot script does not wait until the cluster has removed the earlier host.
+    worker(&new, "register node-1 --cpus 6").await;
     register(&new.http, "again").await;
     let stored = async || names(&cluster[0].http, "/v1/docs/instances", "id").await;
     eventually("one instance", &stored, |ids| ids.len() < 2).await;
     assert_eq!(stored().await, ["web/node-1/again"]);
     new.http.shows("/v1/workers/node-1", |worker| worker["node"] == new.id() && worker["state"] == "active").await;
-    for words in ["update node-1 --cpus 4", "capacity show node-1", "capacity place node-1 new cpus=4"] {
+    for words in ["capacity show node-1", "capacity place node-1 new cpus=6"] {
         worker(&new, words).await;
     }
 }

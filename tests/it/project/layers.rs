@@ -419,6 +419,22 @@ fn only_three_methods_move_the_clock_of_the_state() {
     assert_eq!(movers, ["advance_clock", "join_clock", "restore_clock"]);
 }
 
+/// The simulator runs only the upkeep. So whoever starts another task must say why that is enough.
+#[test]
+fn the_architecture_lists_each_task_that_is_no_part_of_the_upkeep() {
+    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("ARCHITECTURE.md")).unwrap();
+    let section = page.split_once("\n## Upkeep\n").unwrap().1.split("\n## ").next().unwrap();
+    let first_cells = section.lines().filter_map(|row| row.strip_prefix('|')?.split('|').next());
+    let listed: BTreeSet<&str> = first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+    let (sources, mut started) = (sources(), BTreeSet::new());
+    for source in &sources {
+        let calls = [".spawn(", ".spawn_thread("].into_iter().flat_map(|it| source.without_tests().split(it).skip(1));
+        // Only the supervisor takes a name. The names of the upkeep come from its list, and are no literals here.
+        started.extend(calls.filter_map(|arguments| arguments.trim_start().strip_prefix('"')?.split('"').next()));
+    }
+    assert_eq!(started, listed, "move a task that removes data into src/fleet/upkeep, and list any other task");
+}
+
 /// The largest types of garage, quinn, redb and iroh have 35 to 96 methods.
 const METHODS_MAX: usize = 120;
 

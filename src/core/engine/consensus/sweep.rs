@@ -3,7 +3,7 @@
 //! A register holds the lock and the decided fields of one document. Each voter has its own copy of the register. A
 //! register is *idle* if all of these are true:
 //!
-//! - The lock is free, or its lease has ended. No client waits for the lock.
+//! - The lock is free, or its lease has ended. A waiter that is alive would have taken the lock by then.
 //! - The document contains the decided fields, or is deleted. All voters have this on their disks, and so do all
 //!   members that are not [away](crate::engine::members::overview).
 //! - No ballot of the current epoch used the register.
@@ -53,8 +53,8 @@ const ANSWER_US: u64 = 1_000_000;
 /// The longest pause between two passes, in µs. This is also the maximum age of an epoch if a voter has more than
 /// `registers_max / 2` registers.
 const PAUSE_US_MAX: u64 = 120_000_000;
-/// An epoch that has used registers ends at this age, in µs.
-const EPOCH_US_MAX: u64 = 3_600_000_000;
+/// An epoch that has used registers ends at this age, in µs. The longest lease must end within it.
+const EPOCH_US_MAX: u64 = 28 * 3_600_000_000;
 
 /// The longest pause between two passes if a voter has more than `registers_max / 2` registers, in µs.
 const CROWDED_PAUSE_US_MAX: u64 = 2 * PASS_US;
@@ -216,7 +216,7 @@ impl Consensus {
         let is_decided = is_decided || !fields.is_empty();
         let is_watched = is_decided && has_document(register, cx);
         let is_over = |held: &Holding| !is_watched && cx.now.mono_us >= self.sweep.epoch_us + held.patience_us();
-        let is_free = lock.waiters.is_empty() && lock.held.as_ref().is_none_or(is_over);
+        let is_free = lock.held.as_ref().is_none_or(is_over);
         let is_below = lock.token <= floor && fields.version <= floor;
         let is_settled = || !is_decided || self.is_settled(register, &guard, settled, cx);
         let is_idle = early || is_free && is_below && is_settled();

@@ -44,7 +44,7 @@ impl<'a> MembershipView<'a> {
     /// The members whose documents this node must reduce now. It must know whether they have returned.
     pub(in crate::engine) fn departures_due(&self, now: Now) -> Option<Vec<NodeId>> {
         let is_old = |(ms, _): &&(u64, NodeId)| ms + self.config.limits.departed_ms <= now.wall_ms;
- let old = self.membership.members.departures.by_time.iter().take_while(is_old);
+        let old = self.membership.members.departures.by_time.iter().take_while(is_old);
         let gone = old.map(|(_, node)| *node).filter(|node| self.peers.get(node).is_none());
         let due = Vec::from_iter(gone.take(REDUCED_AT_ONCE));
         let may_write = || self.is_member() && self.leads() && self.has_quorum() && self.is_up_to_date(now);

@@ -144,7 +144,7 @@ impl Members {
     }
 
     /// The members that have expired, and have not returned.
-    pub fn expired(&self) -> impl Iterator<Item = &NodeId> {
+    pub fn expired(&self) -> impl ExactSizeIterator<Item = &NodeId> {
         self.expired.keys()
     }
 

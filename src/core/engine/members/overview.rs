@@ -65,8 +65,19 @@ impl<'a> MembershipView<'a> {
         self.electorate.votes_here() || !self.membership.overviews.received.is_empty()
     }
 
+    /// The members that any voter counts as away.
+    pub fn away(&self) -> BTreeSet<NodeId> {
+        let Overviews { own, received, .. } = &self.membership.overviews;
+        received.values().flat_map(|overview| &overview.away).chain(&own.away).copied().collect()
+    }
+
+    /// The ops that all members had on their disks a few seconds ago, except those that are [away](Self::away).
+    pub fn cleanup_clock(&self) -> &'a Clock {
+        &self.membership.overviews.own.cleanup
+    }
+
     /// True if any voter counts the member as away.
-    pub fn is_away(&self, node: &NodeId) -> bool {
+    pub(super) fn is_away(&self, node: &NodeId) -> bool {
         let Overviews { own, received, .. } = &self.membership.overviews;
         own.away.contains(node) || received.values().any(|overview| overview.away.contains(node))
     }
@@ -119,8 +130,7 @@ impl Membership {
     /// Computes both clocks again.
     pub fn update_clocks(&mut self, cx: &Context<'_>) {
         self.update_away(cx);
-        let Overviews { own, received, .. } = &self.overviews;
-        let skipped = received.values().flat_map(|overview| &overview.away).chain(&own.away).copied().collect();
+        let skipped = self.view(cx).away();
         self.overviews.own.cleanup = self.view(cx).common_clock(&skipped, |overview| &overview.cleanup);
         self.overviews.own.stable = self.view(cx).stable();
     }

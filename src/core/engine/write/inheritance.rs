@@ -161,7 +161,7 @@ impl Inheritance {
         for (address, op) in planned.iter_mut().rev().filter(|(_, op)| is_share(op)) {
             let Some(document) = cx.state.document(address.as_str()) else { continue };
             let place = (document as _, cx.state.replica_table(), cx.own.id);
- cx.out.statistics.shares_inherited += counter::take_over(op, place, is_inherited, &mut replaced);
+            cx.out.statistics.shares_inherited += counter::take_over(op, place, is_inherited, &mut replaced);
         }
         Ok(())
     }

@@ -14,9 +14,9 @@
 //! | `once` | runs a request, or replays its first answer. Start reading here |
 //! | `numbered` | issues tickets, and prepares the node for a numbered write |
 //! | `share` | limits the keys of one token |
-//! | `expiry` | deletes old records |
+//!
+//! [`upkeep::idempotency`](folkmoot_fleet::upkeep::idempotency) deletes old records.
 
-mod expiry;
 mod key;
 mod numbered;
 mod once;
@@ -25,11 +25,9 @@ mod share;
 #[cfg(test)]
 mod tests;
 
-pub use expiry::KeyRetention;
-pub(crate) use expiry::delete_expired;
 pub use folkmoot_contract::{IdempotencyKey, KEY_BYTES_MAX, ParseKeyError};
 pub use numbered::issue_ticket;
-pub use once::{IdempotencyError, Once, run_once};
+pub use once::{IdempotencyError, KeyRetention, Once, run_once};
 pub(crate) use once::{KeyBudget, usage};
 pub use record::Replay;
 pub(crate) use record::{KeyedRequest, count};

@@ -7,7 +7,7 @@ use folkmoot_core::document::AddressError;
 use folkmoot_fleet::repeats::Refusal;
 
 use super::IdempotencyKey;
-use super::expiry::KeyRetention;
+
 use super::key::describe;
 use super::numbered::prepare;
 use super::record::{Identity, KeyedRequest, Replay, count};
@@ -16,6 +16,24 @@ use super::share::Shares;
 use crate::Node;
 use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteError};
+
+/// Says how long nodes remember idempotency keys, and how many. Use the same values on all nodes: a key is forgotten
+/// everywhere when one node deletes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeyRetention {
+    /// A key is remembered for at least this long. Choose more than the time for which your clients repeat a write.
+    pub age: Duration,
+    /// With this many keys, the node refuses writes with new keys. It never forgets a key to make room. Concurrent
+    /// requests and the other nodes can add keys above the limit.
+    pub keys_max: usize,
+}
+
+impl Default for KeyRetention {
+    /// The default allows 5 new keys in each second, all day.
+    fn default() -> Self {
+        Self { age: Duration::from_secs(24 * 3_600), keys_max: 500_000 }
+    }
+}
 
 /// For this long after its start, a node waits for a member before it treats a key as new. The members may have a write
 /// that this node sent to them, and then lost in a crash. A node that is cut off must accept writes, so the wait ends.

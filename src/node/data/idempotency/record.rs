@@ -11,6 +11,7 @@ use folkmoot_core::document::collections::IDEMPOTENCY;
 use folkmoot_core::document::{Address, AddressError};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::repeats::{Admission, NumberedWrite, Ticket};
+use folkmoot_fleet::upkeep::idempotency::{AT_MS, REQUEST};
 use parking_lot::Mutex;
 use serde_json::{Map, Value as Json};
 
@@ -20,8 +21,6 @@ use crate::SessionToken;
 use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError, WriteId};
 
-pub(super) const REQUEST: &str = "request";
-pub(super) const AT_MS: &str = "at_ms";
 const ANSWER: &str = "answer";
 
 /// A hash has 128 bits, so two keys never get the same record by chance.

@@ -6,10 +6,10 @@ use folkmoot_core::engine::Now;
 use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
-use super::expiry::next_expired;
 use super::*;
 use crate::handle::with_key;
 use crate::{DocumentWrite, Missing, Node, Receipt, WriteBody};
+use folkmoot_fleet::upkeep::idempotency::next_expired;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 const DAY_MS: u64 = DAY.as_millis() as u64;

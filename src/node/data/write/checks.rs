@@ -11,7 +11,8 @@
 //! | | it changes a frozen field | [`Origin::Upkeep`] |
 //!
 //! Then [`resolve`](crate::data::plan::resolve) checks the preconditions, and the engine checks its fences, the size
-//! and the memory budget. A [sweep](crate::data::sweep) only removes, so it needs only the checks of the node itself.
+//! and the memory budget. A [sweep](folkmoot_fleet::upkeep::sweep) only removes, so it needs only the checks of the
+//! node itself.
 
 use std::sync::atomic::Ordering;
 
@@ -146,8 +147,8 @@ mod tests {
     use serde_json::{Map, Value as Json};
 
     use super::*;
-    use crate::data::sweep::{Step, delete, sweep_step};
     use crate::{Durability, Missing, Node};
+    use folkmoot_fleet::upkeep::sweep::{Step, delete, sweep_step};
 
     fn address(name: &str) -> Address {
         name.parse().unwrap()
@@ -208,7 +209,7 @@ mod tests {
         data.inner.disk_is_full.store(true, Ordering::Relaxed);
         let now = data.now();
         let later = Now { mono_us: now.mono_us + 60_000_000, ..now };
-        assert_eq!(data.write_by(|replica| data.state.contacts.silences(replica, 10, later)), Ok(()));
+        assert_eq!(data.write_by(|replica| data.state.tables.contacts.silences(replica, 10, later)), Ok(()));
         assert_eq!(held(), [false, false]);
         assert_full(data.write_by(|_| vec![(address("tasks/job/agents/a"), Write::Put(fields(1)))]));
     }

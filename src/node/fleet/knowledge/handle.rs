@@ -5,14 +5,15 @@ use std::sync::Arc;
 use folkmoot_contract::{KnowledgeIndex, NearestQuery, Scope};
 use folkmoot_core::conflict::knowledge::Statement;
 use folkmoot_core::document::{Address, AddressError};
+use folkmoot_fleet::knowledge::conflicts::{KnowledgeConflict, Statements};
+use folkmoot_fleet::knowledge::statement::COLLECTION;
 use folkmoot_fleet::knowledge::{Finding, Invalid, Item, Options};
 use folkmoot_fleet::messages::{MessageError, OutgoingMessage, Recipient};
 use folkmoot_fleet::{Host, broken_as_write_error};
 use serde_json::Value as Json;
 
-use super::conflicts::KnowledgeConflict;
 use super::state::{Known, State, with_state};
-use super::statement::{COLLECTION, origins, read};
+use super::statement::{origins, read};
 use super::upkeep::check;
 use super::vectors::{Vector, try_embed};
 #[cfg(doc)]

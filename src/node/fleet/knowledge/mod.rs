@@ -3,19 +3,18 @@
 //! [knowledge conflict](folkmoot_core::conflict::knowledge).
 //!
 //! No decision changes a statement. A read computes from the conflicts which statements are *superseded*.
+//! [`folkmoot_fleet::knowledge::conflicts`] has these rules. Nothing here deletes: [`folkmoot_fleet::upkeep`] does.
 //!
 //! | file | |
 //! |---|---|
 //! | `handle` | adds and compares statements. Start here |
 //! | `search` | lists statements by words and by meaning |
-//! | `statement` | reads statements from documents, and writes the replacement of a pair |
-//! | `conflicts` | the conflicts, and the cycles among their decisions |
+//! | `statement` | reads the documents of statements, and prepares them for the index |
 //! | `state` | follows the documents, and knows which statements are superseded |
-//! | `upkeep` | writes and removes conflicts and replacements |
+//! | `upkeep` | writes conflicts and replacements |
 //! | `schedule` | the work that waits for this member's turn |
 //! | `vectors` | stores vectors beside their texts |
 
-mod conflicts;
 mod handle;
 mod schedule;
 mod search;
@@ -24,6 +23,7 @@ mod statement;
 mod upkeep;
 mod vectors;
 
+pub use folkmoot_fleet::knowledge::statement::{COLLECTION, ENTITIES, OBSERVATIONS};
 pub use handle::{Added, Knowledge, KnowledgeError, added_knowledge};
-pub use statement::{COLLECTION, ENTITIES, MEMORY_DEFAULT, OBSERVATIONS};
+pub use statement::MEMORY_DEFAULT;
 pub(crate) use upkeep::{follow, replacement_writes};

@@ -1,43 +1,30 @@
-//! Work that waits for this member's turn. All members see the same work. A later member usually finds it done.
+//! Lets the node wait for the work in a [`Timetable`].
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use folkmoot_fleet::knowledge::schedule::{TURN_WAIT, Timetable};
+use folkmoot_fleet::upkeep::sweep::turn;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::data::DataNode;
-use crate::data::sweep::turn;
 
-/// Each member waits this much longer than the one before it.
-pub(super) const TURN_WAIT: Duration = Duration::from_secs(3);
 /// The time until work that failed, or could not start, is tried again.
 pub(super) const RETRY: Duration = Duration::from_secs(1);
 /// While the followed documents keep changing, their names are collected at this interval.
 pub(super) const COLLECT_EVERY: Duration = Duration::from_millis(20);
 
-/// Names of statements and documents, each with a time. No name is in it twice, so the data limits its size.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<Timetable<Instant>>,
     added: Notify,
-}
-
-#[derive(Debug, Default)]
-struct Waiting {
-    by_name: BTreeMap<String, Instant>,
-    by_time: BTreeSet<(Instant, String)>,
 }
 
 impl Schedule {
     /// If the name already waits, the earlier time applies.
     pub fn add(&self, name: &str, delay: Duration) {
-        let (mut waiting, due) = (self.waiting.lock(), Instant::now() + delay);
-        if waiting.by_name.get(name).is_none_or(|old| due < *old) {
-            waiting.remove(name);
-            waiting.by_name.insert(name.to_owned(), due);
-            waiting.by_time.insert((due, name.to_owned()));
+        if self.waiting.lock().add(name, Instant::now() + delay) {
             self.added.notify_one();
         }
     }
@@ -45,7 +32,7 @@ impl Schedule {
     /// Waits until names are due, and removes at most `limit` of them.
     pub async fn next(&self, limit: usize) -> Vec<String> {
         loop {
-            let first = self.waiting.lock().by_time.first().map(|(due, _)| *due);
+            let first = self.waiting.lock().first();
             match first {
                 None => self.added.notified().await,
                 Some(due) if due > Instant::now() => _ = tokio::time::timeout_at(due, self.added.notified()).await,
@@ -53,18 +40,7 @@ impl Schedule {
             }
         }
         let (mut waiting, now) = (self.waiting.lock(), Instant::now());
-        let due = waiting.by_time.iter().take_while(|(due, _)| *due <= now).take(limit);
-        let names: Vec<String> = due.map(|(_, name)| name.clone()).collect();
-        names.iter().for_each(|name| waiting.remove(name));
-        names
-    }
-}
-
-impl Waiting {
-    fn remove(&mut self, name: &str) {
-        if let Some((name, due)) = self.by_name.remove_entry(name) {
-            self.by_time.remove(&(due, name));
-        }
+        std::iter::from_fn(move || waiting.pop(now)).take(limit).collect()
     }
 }
 

@@ -7,12 +7,14 @@ use folkmoot_contract::{KnowledgeFilter, KnowledgeListing, MemoryQuestion, Memor
 use folkmoot_core::conflict::knowledge::Statement;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::schema::EMBEDDING_FIELDS;
+use folkmoot_fleet::knowledge::conflicts::Statements;
+use folkmoot_fleet::knowledge::statement::{COLLECTION, ENTITIES};
 use folkmoot_fleet::knowledge::{Query, Words};
 use serde_json::{Map, Value as Json, json};
 
 use super::handle::{Knowledge, KnowledgeError};
 use super::state::{State, with_state};
-use super::statement::{COLLECTION, ENTITIES, read};
+use super::statement::read;
 use super::upkeep::check;
 use super::vectors::{Vector, try_embed};
 

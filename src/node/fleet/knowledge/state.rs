@@ -10,15 +10,16 @@ use folkmoot_core::conflict::knowledge::{self, Statement};
 use folkmoot_core::document::address::collection_of;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
+use folkmoot_fleet::knowledge::conflicts::{KnowledgeConflict, KnowledgeConflicts, Statements};
+use folkmoot_fleet::knowledge::statement::{EMBEDDINGS, ENTITIES, OBSERVATIONS, is_entity, is_followed, statements_in};
 use folkmoot_fleet::knowledge::{Finding, Index, Item, Options, Words};
 use folkmoot_fleet::vector::Embedding;
 use parking_lot::Mutex;
 
 use super::Knowledge;
-use super::conflicts::{KnowledgeConflict, KnowledgeConflicts};
 use super::schedule::{RETRY, Schedule, turn_delay};
-use super::statement::{COLLECTION, ENTITIES, OBSERVATIONS, Origin, indexed, is_entity, origins, read, statements_in};
-use super::vectors::{self, EMBEDDINGS, Vector};
+use super::statement::{Origin, indexed, origins, read};
+use super::vectors::{self, Vector};
 use crate::data::find::embedder::{Embedder, EmbeddingsEndpoint};
 use crate::runtime::supervisor::run_blocking;
 use crate::runtime::watchers::Follower;
@@ -41,7 +42,7 @@ pub(crate) struct Known {
     /// The number and the size of the indexed statements. Alerts read them without waiting for `state`.
     size: Mutex<(usize, usize)>,
     pub(super) embedder: Option<Embedder>,
-    /// The statements to compare, and the conflicts and vectors to inspect.
+    /// The statements to compare, and the conflicts to inspect.
     pub(super) checks: Schedule,
     /// The texts that lack a vector.
     pub(super) vectors: Schedule,
@@ -92,73 +93,35 @@ pub(super) async fn with_state<T: Send + 'static>(
     .await
 }
 
-/// Any collection can be a memory, so a watch of one prefix is not enough.
 pub(super) fn follower(knowledge: &Knowledge) -> &Follower {
     knowledge.known.follower.get_or_init(|| knowledge.node.inner.ring.follow(is_followed))
 }
 
-fn is_followed(name: &str) -> bool {
-    matches!(collection_of(name), COLLECTION | EMBEDDINGS | knowledge::DISPUTES) || is_entity(name)
-}
-
-impl State {
-    pub fn statement(&self, name: &str) -> Option<&Statement> {
+impl Statements for State {
+    fn statement(&self, name: &str) -> Option<&Statement> {
         self.statements.get(name).map(|(statement, ..)| statement)
     }
 
+    fn conflicts(&self) -> &KnowledgeConflicts {
+        &self.conflicts
+    }
+}
+
+impl State {
     /// The statements whose names start with `prefix`.
     pub fn under<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Statement> {
         let all = self.statements.range(prefix.to_owned()..);
         all.take_while(move |(name, _)| name.starts_with(prefix)).map(|(_, (statement, ..))| statement)
     }
 
-    /// True if the statement still exists with this text.
-    pub fn has(&self, then: &Statement) -> bool {
-        self.statement(then.name()).is_some_and(|now| (&now.kind, &now.content) == (&then.kind, &then.content))
-    }
-
-    /// The statement that supersedes this one. It always exists, so a deletion of the winner brings the loser back.
-    pub fn successor(&self, name: &str) -> Option<&Statement> {
-        self.successor_in(self.conflicts.against(name), name)
-    }
-
-    /// Like [`State::successor`], but counts only the conflicts that the caller may see.
+    /// The statement that supersedes this one, by the conflicts that the caller may see.
     pub fn successor_for(&self, caller: &Knowledge, name: &str) -> Option<&Statement> {
-        self.successor_in(self.conflicts.against(name).filter(|conflict| conflict.is_visible_to(caller)), name)
+        self.successor(name, |conflict| conflict.pair.iter().all(|statement| caller.may_read(statement)))
     }
 
-    fn successor_in<'a>(
-        &'a self,
-        mut conflicts: impl Iterator<Item = &'a KnowledgeConflict>,
-        name: &str,
-    ) -> Option<&'a Statement> {
-        conflicts.find_map(|conflict| {
-            if self.withdrawn(conflict).any(|it| it == name) {
-                return self.statement(conflict.pair[0].name());
-            }
-            let next = conflict.successor_of(name).filter(|next| !self.conflicts.is_in_cycle(name, next))?;
-            let mut involved = conflict.pair.iter().filter(|it| [name, next].contains(&it.name()));
-            self.statement(next).filter(|_| involved.all(|it| self.has(it)))
-        })
-    }
-
-    pub fn is_current(&self, name: &str) -> bool {
-        self.statements.contains_key(name) && self.successor(name).is_none()
-    }
-
-    /// Like [`State::is_current`], as far as the caller may know.
+    /// Like [`Statements::is_current`], as far as the caller may know.
     pub fn is_current_for(&self, caller: &Knowledge, name: &str) -> bool {
         self.statement(name).is_some_and(|it| caller.may_read(it)) && self.successor_for(caller, name).is_none()
-    }
-
-    /// The replacements whose decision no longer holds. If one of the pair is gone, they stay: they have its text.
-    pub fn withdrawn<'a>(&'a self, conflict: &'a KnowledgeConflict) -> impl Iterator<Item = &'a String> {
-        let is_needless = move |name: &&String| {
-            Some(*name) != conflict.successor.as_ref()
-                // The pair may have lost against this very replacement, in another conflict.
-                && conflict.pair.iter().all(|it| self.has(it) && !self.conflicts.leads_to(it.name(), name))
-        };
-        conflict.replacements.iter().filter(is_needless)
     }
 
     /// The ids of the statement's conflicts that wait for a decision.
@@ -229,7 +192,8 @@ impl State {
     }
 
     fn load_conflict(&mut self, knowledge: &Knowledge, name: &str, due: &mut BTreeSet<String>) {
-        let new = read(&knowledge.node, name).and_then(|resolved| KnowledgeConflict::of(name, resolved));
+        let new = read(&knowledge.node, name)
+            .and_then(|it| KnowledgeConflict::of(name, &it.view).map(|new| KnowledgeConflict { etag: it.etag, ..new }));
         if new.as_ref() == self.conflicts.by_name.get(name) {
             return;
         }
@@ -247,12 +211,10 @@ impl State {
     }
 
     fn load_vector(&mut self, knowledge: &Knowledge, name: &str, due: &mut BTreeSet<String>) {
-        match vectors::owner(knowledge, name).and_then(|owner| self.statements.get(&owner).cloned()) {
-            Some((statement, origin, _)) => {
-                let vector = vectors::of_observation(knowledge, &statement);
-                self.put(statement, origin, vector, due);
-            }
-            None => _ = due.insert(name.to_owned()),
+        let owner = vectors::owner(knowledge, name).and_then(|owner| self.statements.get(&owner).cloned());
+        if let Some((statement, origin, _)) = owner {
+            let vector = vectors::of_observation(knowledge, &statement);
+            self.put(statement, origin, vector, due);
         }
     }
 
@@ -278,7 +240,6 @@ impl State {
         }
         for name in gone {
             self.remove(&name);
-            due.extend(is_entity(document).then(|| vectors::document_of(&name)));
             due.insert(name);
         }
     }

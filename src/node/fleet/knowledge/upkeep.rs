@@ -1,34 +1,30 @@
-//! Makes the conflicts follow the statements, and the replacements follow the decisions.
+//! Records the conflicts among the statements, and writes the replacements that decisions ask for.
 //!
 //! Each check compares the state with what it should be, and writes the difference. So any member can repeat it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::conflict::knowledge::{self, PAIR, Pair, Statement, is_knowledge_conflict, statements};
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, Edit, Sibling};
+use folkmoot_fleet::knowledge::conflicts::{Fate, KnowledgeConflict, Statements};
+use folkmoot_fleet::knowledge::statement::replace;
 use folkmoot_fleet::knowledge::{Class, Finding, Options};
 use serde_json::{Value as Json, json};
 
 use super::Knowledge;
-use super::conflicts::{KnowledgeConflict, REPLACEMENTS};
 use super::schedule::{COLLECT_EVERY, RETRY, is_up_to_date, until_ready};
 use super::state::{State, follower, with_state};
-use super::statement::{remove, replacement_name, write_replacement};
-use super::vectors::{self, EMBEDDINGS};
-use crate::data::sweep::held_ms;
-use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody};
+use super::vectors;
+use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing};
 
 /// A check records no further contradiction of a statement that has this many undecided ones. The others follow as
 /// these are decided. Without a limit, 1,000 statements about one thing would make 500,000 conflicts.
 const CONTRADICTIONS_MAX: usize = 4;
 /// The same limit for duplicates, and for overlaps.
 const REPEATS_MAX: usize = 2;
-/// A decision without its statements stays this long after its conflict arrived. An import writes the conflicts first.
-const GRACE: Duration = Duration::from_secs(600);
 
 /// Runs until the node stops.
 pub(crate) async fn follow(knowledge: Knowledge) {
@@ -57,7 +53,7 @@ async fn check_when_due(knowledge: &Knowledge) {
     }
 }
 
-/// Checks a statement, a conflict or a vector. For a statement, it returns the findings.
+/// Checks a statement or a conflict. For a statement, it returns the findings.
 pub(super) async fn check(knowledge: &Knowledge, name: &str) -> Vec<Finding> {
     let (known, owned) = (&knowledge.known, name.to_owned());
     let _checking = known.checking.lock().await;
@@ -79,7 +75,7 @@ pub(super) async fn check(knowledge: &Knowledge, name: &str) -> Vec<Finding> {
 /// The writes that go with a decision, if it replaces two statements by a text.
 pub(crate) fn replacement_writes(conflict: &Conflict, value: &Json) -> Vec<DocumentWrite> {
     let pair = statements(&conflict.siblings).filter(|_| is_knowledge_conflict(&conflict.document));
-    pair.and_then(|pair| replace(&conflict.document, &pair, value.as_str()?)).unwrap_or_default()
+    pair.and_then(|pair| write_replacement(&conflict.document, &pair, value.as_str()?)).unwrap_or_default()
 }
 
 fn plan(knowledge: &Knowledge, state: &State, name: &str) -> (Vec<Finding>, Vec<DocumentWrite>) {
@@ -91,10 +87,6 @@ fn plan(knowledge: &Knowledge, state: &State, name: &str) -> (Vec<Finding>, Vec<
             writes.first_mut()?.if_match = Some(IfMatch::Tags(vec![conflict.etag.clone()]));
             Some(writes)
         }),
-        EMBEDDINGS => {
-            let orphan = vectors::owner(knowledge, name).filter(|owner| state.statement(owner).is_none());
-            orphan.map(|_| Vec::from_iter(remove(name)))
-        }
         _ => state.index.get(name).map(|item| {
             findings = state.similar(knowledge, item, &Options::default());
             if state.is_current(name) { plan_pairs(state, name, &findings) } else { Vec::new() }
@@ -105,7 +97,7 @@ fn plan(knowledge: &Knowledge, state: &State, name: &str) -> (Vec<Finding>, Vec<
 
 fn plan_pairs(state: &State, name: &str, findings: &[Finding]) -> Vec<DocumentWrite> {
     let mut counts = BTreeMap::<&str, usize>::new();
-    for (_, conflict) in state.conflicts.of(name).filter(|(_, it)| !it.is_decided && are_current(state, it)) {
+    for (_, conflict) in state.conflicts.of(name).filter(|(_, it)| !it.is_decided && state.are_current(it)) {
         *counts.entry(&conflict.class).or_default() += 1;
     }
     let plan = |finding: &Finding| {
@@ -140,53 +132,11 @@ fn plan_conflict(
     name: &str,
     conflict: &KnowledgeConflict,
 ) -> Option<Vec<DocumentWrite>> {
-    let (checks, address) = (&knowledge.known.checks, Address::parse(name).ok()?);
-    if let Some(old) = state.withdrawn(conflict).next() {
-        // A replacement of this replacement must go first. It would stay if one of its pair were gone.
-        if state.conflicts.of(old).any(|(other, it)| other != name && state.withdrawn(it).next().is_some()) {
-            checks.add(name, RETRY);
-            return None;
-        }
-        let forget = Edit::Remove { field: REPLACEMENTS.to_owned(), value: json!(old) };
-        let removal = state.statement(old).and_then(|_| remove(old));
-        return Some([DocumentWrite::edit(address, vec![forget])].into_iter().chain(removal).collect());
+    match state.fate(conflict) {
+        Fate::Replace(text) => write_replacement(name, &conflict.pair, text),
+        Fate::Undecided => renew_pair(knowledge, state, name, conflict).map(|write| vec![write]),
+        Fate::Withdraw(_) | Fate::Delete | Fate::Done => None,
     }
-    let deletion = Some(vec![DocumentWrite::new(address, WriteBody::Delete)]);
-    let left = conflict.pair.iter().filter(|it| state.has(it)).count();
-    if left == 0 || left == 1 && !conflict.is_replaced() {
-        if conflict.is_decided && held(knowledge, name)? < GRACE {
-            checks.add(name, GRACE);
-            return None;
-        }
-        return deletion;
-    }
-    if conflict.is_replaced() {
-        return None;
-    }
-    if let Some(text) = conflict.text.as_ref().filter(|_| are_current(state, conflict)) {
-        return replace(name, &conflict.pair, text);
-    }
-    let has_effect = conflict.successor.is_some() && conflict.text.is_none();
-    if conflict.is_decided {
-        None
-    } else if is_mistaken(state, conflict) {
-        deletion
-    } else if has_effect || are_current(state, conflict) {
-        renew_pair(knowledge, state, name, conflict).map(|write| vec![write])
-    } else {
-        // Another decision has superseded one of the pair. If that is undone, the pair is found again.
-        deletion
-    }
-}
-
-/// True for an untouched contradiction that this version does not see. Version 0.2 recorded many of them.
-fn is_mistaken(state: &State, conflict: &KnowledgeConflict) -> bool {
-    let [one, other] = conflict.pair.each_ref().map(Statement::name);
-    conflict.class == Class::Contradiction.name()
-        && conflict.successor.is_none()
-        && !conflict.is_reopened
-        && [one, other].iter().all(|name| state.index.get(name).is_some())
-        && state.index.compare(one, other).is_none_or(|finding| finding.class != Class::Contradiction)
 }
 
 /// Resolvers read the copies in the conflict. So these must follow a change of the confidence, for example.
@@ -201,15 +151,6 @@ fn renew_pair(knowledge: &Knowledge, state: &State, name: &str, conflict: &Knowl
     write_pair(name, &pair)
 }
 
-fn are_current(state: &State, conflict: &KnowledgeConflict) -> bool {
-    conflict.pair.iter().all(|it| state.has(it) && state.is_current(it.name()))
-}
-
-fn held(knowledge: &Knowledge, name: &str) -> Option<Duration> {
-    let (now, replica) = (knowledge.node.now(), knowledge.node.inner.replica.read());
-    held_ms(&replica, replica.state().document(name)?, PAIR, now).map(Duration::from_millis)
-}
-
 fn sibling(state: &State, statement: &Statement) -> Option<Sibling> {
     let (at, replica) = state.statements.get(statement.name())?.1;
     let (value, dot) = (json!(statement), statement.id.clone());
@@ -221,9 +162,6 @@ fn write_pair(conflict: &str, pair: &Pair) -> Option<DocumentWrite> {
     Some(DocumentWrite::edit(Address::parse(conflict).ok()?, vec![edit]))
 }
 
-/// The conflict records its replacement. So nobody writes it again after a person has deleted it.
-fn replace(conflict: &str, pair: &[Statement; 2], text: &str) -> Option<Vec<DocumentWrite>> {
-    let name = replacement_name(conflict, pair, text);
-    let record = Edit::Add { field: REPLACEMENTS.to_owned(), value: json!(name) };
-    Some(vec![DocumentWrite::edit(Address::parse(conflict).ok()?, vec![record]), write_replacement(&name, pair, text)?])
+fn write_replacement(conflict: &str, pair: &[Statement; 2], text: &str) -> Option<Vec<DocumentWrite>> {
+    Some(replace(conflict, pair, text)?.into_iter().map(DocumentWrite::of_workflow).collect())
 }

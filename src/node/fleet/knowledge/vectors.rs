@@ -11,22 +11,21 @@ use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::schema::EMBEDDING_FIELDS;
 use folkmoot_core::document::{Address, Edit, collections};
 use folkmoot_core::engine::schemas::COLLECTION as SCHEMAS;
+use folkmoot_fleet::knowledge::conflicts::Statements;
+use folkmoot_fleet::knowledge::schedule::TURN_WAIT;
+use folkmoot_fleet::knowledge::statement::{COLLECTION, OWNER, hash, vector_of};
 use folkmoot_fleet::vector::{Embedding, Unit};
 use serde::Deserialize;
 use serde_json::{Map, Value as Json, json};
 
 use super::Knowledge;
-use super::schedule::{COLLECT_EVERY, TURN_WAIT, turn_delay, until_ready};
+use super::schedule::{COLLECT_EVERY, turn_delay, until_ready};
 use super::state::with_state;
-use super::statement::{COLLECTION, Origin, hash, origins, read};
+use super::statement::{Origin, origins, read};
 use crate::data::find::embedder::{BATCH_LEN, Embedder};
 use crate::data::write::{DocumentWrite, Durability, Missing};
 use crate::runtime::supervisor::run_blocking;
 
-/// The collection with the vectors of observations.
-pub(super) const EMBEDDINGS: &str = "observation_vectors";
-/// The field there that names the observation.
-const OWNER: &str = "statement";
 /// A text that a working endpoint has refused is sent again after this time.
 const REFUSED_RETRY: Duration = Duration::from_secs(600);
 
@@ -64,17 +63,13 @@ pub(super) async fn try_embed(knowledge: &Knowledge, text: &str) -> Option<Vecto
     Some(Vector { embedding: embedder.try_embed(text).await?, model: Some(embedder.model().to_owned()) })
 }
 
-pub(super) fn document_of(observation: &str) -> String {
-    format!("{EMBEDDINGS}/{}", hash(&json!(observation)))
-}
-
-/// The inverse of [`document_of`].
+/// The inverse of [`vector_of`].
 pub(super) fn owner(knowledge: &Knowledge, document: &str) -> Option<String> {
     Some(read(&knowledge.node, document)?.view.fields.get(OWNER)?.as_str()?.to_owned())
 }
 
 pub(super) fn of_observation(knowledge: &Knowledge, statement: &Statement) -> Option<Vector> {
-    Vector::of(&read(&knowledge.node, &document_of(statement.name()))?.view.fields, &statement.sentence())
+    Vector::of(&read(&knowledge.node, &vector_of(statement.name()))?.view.fields, &statement.sentence())
 }
 
 /// True if the vector is missing, or if a node computed it with another model.
@@ -230,7 +225,7 @@ fn write_vector(Job { name, text, is_observation }: &Job, vector: &Vector) -> Op
     let fields = vector.fields(text).into_iter().chain(is_observation.then(|| (OWNER.to_owned(), json!(name))));
     let edits = fields.map(|(field, value)| Edit::Set { field, value }).collect();
     let (document, missing) =
-        if *is_observation { (document_of(name), Missing::Create) } else { (name.clone(), Missing::Refuse) };
+        if *is_observation { (vector_of(name), Missing::Create) } else { (name.clone(), Missing::Refuse) };
     Some(DocumentWrite { missing, ..DocumentWrite::edit(Address::parse(&document).ok()?, edits) })
 }
 

@@ -22,9 +22,9 @@ use super::quoting::of_conflict;
 use crate::WatchEvent;
 use crate::data::DataNode;
 use crate::data::conflicts::COLLECTION as NOTES;
-use crate::data::sweep::turn;
 use crate::data::watch::{conflict_notes, watch_conflicts};
 use crate::fleet::messages::Messages;
+use folkmoot_fleet::upkeep::sweep::turn;
 
 /// The pause before a new watch, and before a conflict from before the watch is reported. Its report may be on its way.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -4,17 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_core::conflict::knowledge::{self, Decision, Pair, Statement, statements};
+use folkmoot_core::document::DocumentView;
 use serde_json::json;
 
-use super::Knowledge;
-use super::statement::{hash, replacement_name, replacement_prefix, texts};
-use crate::ResolvedDocument;
+use super::statement::{REPLACEMENTS, hash, replacement_name, replacement_prefix, texts};
 
-/// The set of the statements that were written to replace the pair.
-pub(super) const REPLACEMENTS: &str = "replacements";
-
+/// A document of the collection `disputes`.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct KnowledgeConflict {
+pub struct KnowledgeConflict {
+    /// `contradiction`, `duplicate` or `overlap`.
     pub class: String,
     /// The newer statement comes first.
     pub pair: [Statement; 2],
@@ -24,8 +22,11 @@ pub(super) struct KnowledgeConflict {
     pub text: Option<String>,
     /// True if the decision is stored. Otherwise it comes from a resolver.
     pub is_decided: bool,
+    /// True if only a person may decide.
     pub is_reopened: bool,
+    /// The statements that were written to replace the pair.
     pub replacements: Vec<String>,
+    /// The tag of the document. It is empty unless the reader sets it, for a conditional write.
     pub etag: String,
 }
 
@@ -36,7 +37,8 @@ impl KnowledgeConflict {
         format!("{}/{}", knowledge::DISPUTES, hash(&json!(parts)))
     }
 
-    pub fn of(name: &str, ResolvedDocument { view, etag, .. }: ResolvedDocument) -> Option<Self> {
+    /// `None` if the document is malformed.
+    pub fn of(name: &str, view: &DocumentView) -> Option<Self> {
         let Pair { class, siblings, .. } = Pair::of(&view.fields)?;
         let pair = statements(&siblings)?;
         let (successor, text) = match Decision::of(view.fields.get(&class)?, &siblings) {
@@ -46,32 +48,32 @@ impl KnowledgeConflict {
         };
         let mut replacements = texts(view.fields.get(REPLACEMENTS));
         replacements.retain(|name| name.starts_with(&replacement_prefix(&pair)));
-        let (is_decided, is_reopened) = (!view.siblings.contains_key(&class), knowledge::is_reopened(name, &view));
-        Some(Self { is_decided, is_reopened, class, pair, successor, text, replacements, etag })
+        let (is_decided, is_reopened) = (!view.siblings.contains_key(&class), knowledge::is_reopened(name, view));
+        Some(Self { is_decided, is_reopened, class, pair, successor, text, replacements, etag: String::new() })
     }
 
-    pub fn is_visible_to(&self, caller: &Knowledge) -> bool {
-        self.pair.iter().all(|statement| caller.may_read(statement))
-    }
-
-    /// The pair and its replacements.
+    /// The statements on which the conflict depends: the pair, its replacements and the successor. A name can repeat.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.pair.iter().map(Statement::name).chain(self.replacements.iter().map(String::as_str))
+        let others = self.replacements.iter().chain(&self.successor);
+        self.pair.iter().map(Statement::name).chain(others.map(String::as_str))
     }
 
-    pub fn successor_of(&self, name: &str) -> Option<&str> {
+    fn successor_of(&self, name: &str) -> Option<&str> {
         self.successor.as_deref().filter(|it| *it != name && self.pair.iter().any(|it| it.name() == name))
     }
 
     /// True if the decision asks for a replacement, and a node has written it.
-    pub fn is_replaced(&self) -> bool {
+    fn is_replaced(&self) -> bool {
         self.successor.as_ref().is_some_and(|it| self.replacements.contains(it))
     }
 }
 
+/// All conflicts.
 #[derive(Debug, Default)]
-pub(super) struct KnowledgeConflicts {
+pub struct KnowledgeConflicts {
+    /// By the names of their documents.
     pub by_name: BTreeMap<String, KnowledgeConflict>,
+    /// The conflicts that [name](KnowledgeConflict::names) each statement.
     pub by_statement: BTreeMap<String, BTreeSet<String>>,
     /// The conflicts that can supersede each statement. One statement can be in thousands of other ones.
     against: BTreeMap<String, BTreeSet<String>>,
@@ -80,14 +82,17 @@ pub(super) struct KnowledgeConflicts {
 }
 
 impl KnowledgeConflicts {
+    /// The conflicts that name a statement.
     pub fn of<'a>(&'a self, statement: &str) -> impl Iterator<Item = (&'a String, &'a KnowledgeConflict)> + use<'a> {
         self.by_statement.get(statement).into_iter().flatten().filter_map(|name| self.by_name.get_key_value(name))
     }
 
+    /// The conflicts that can supersede a statement.
     pub fn against<'a>(&'a self, statement: &str) -> impl Iterator<Item = &'a KnowledgeConflict> + use<'a> {
         self.against.get(statement).into_iter().flatten().filter_map(|name| self.by_name.get(name))
     }
 
+    /// Adds a conflict. Remove its earlier version first.
     pub fn insert(&mut self, name: &str, conflict: KnowledgeConflict) {
         for statement in conflict.names() {
             self.by_statement.entry(statement.to_owned()).or_default().insert(name.to_owned());
@@ -105,6 +110,7 @@ impl KnowledgeConflicts {
         }
     }
 
+    /// Takes a conflict out, and returns it.
     pub fn remove(&mut self, name: &str) -> Option<KnowledgeConflict> {
         let conflict = self.by_name.remove(name)?;
         for statement in conflict.names() {
@@ -119,11 +125,11 @@ impl KnowledgeConflicts {
         Some(conflict)
     }
 
-    pub fn is_in_cycle(&self, statement: &str, successor: &str) -> bool {
+    fn is_in_cycle(&self, statement: &str, successor: &str) -> bool {
         self.near_cycles.contains(statement) && self.leads_to(successor, statement)
     }
 
-    pub fn leads_to(&self, from: &str, to: &str) -> bool {
+    fn leads_to(&self, from: &str, to: &str) -> bool {
         self.reached_from(from).contains(to)
     }
 
@@ -133,6 +139,87 @@ impl KnowledgeConflicts {
             open.extend(self.against(name).filter_map(|it| it.successor_of(name)).filter(|next| reached.insert(*next)));
         }
         reached
+    }
+}
+
+/// What a conflict needs next. The upkeep removes, and the node that compares the statements writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate<'a> {
+    /// The decision for the replacement with this name no longer holds, so the replacement must go.
+    Withdraw(&'a str),
+    /// The conflict has no effect any more, and must go.
+    Delete,
+    /// The decision asks for a replacement with this text, and no node has written it yet.
+    Replace(&'a str),
+    /// No decision is stored, so resolvers still read the conflict's copies of the statements.
+    Undecided,
+    /// Nothing is left to do.
+    Done,
+}
+
+/// A copy of the conflicts, and of at least the statements that they name.
+pub trait Statements {
+    /// Finds a statement by its name.
+    fn statement(&self, name: &str) -> Option<&Statement>;
+
+    /// All conflicts.
+    fn conflicts(&self) -> &KnowledgeConflicts;
+
+    /// True if the statement still exists with this text.
+    fn has(&self, then: &Statement) -> bool {
+        self.statement(then.name()).is_some_and(|now| (&now.kind, &now.content) == (&then.kind, &then.content))
+    }
+
+    /// The statement that supersedes this one, by the conflicts that `counts` accepts. It always exists, so a deletion
+    /// of the winner brings the loser back.
+    fn successor(&self, name: &str, counts: impl Fn(&KnowledgeConflict) -> bool) -> Option<&Statement> {
+        let conflicts = self.conflicts();
+        conflicts.against(name).filter(|conflict| counts(conflict)).find_map(|conflict| {
+            if conflict.replacements.iter().any(|it| it == name && self.is_withdrawn(conflict, it)) {
+                return self.statement(conflict.pair[0].name());
+            }
+            let next = conflict.successor_of(name).filter(|next| !conflicts.is_in_cycle(name, next))?;
+            let mut involved = conflict.pair.iter().filter(|it| [name, next].contains(&it.name()));
+            self.statement(next).filter(|_| involved.all(|it| self.has(it)))
+        })
+    }
+
+    /// True if the statement exists, and is not superseded.
+    fn is_current(&self, name: &str) -> bool {
+        self.statement(name).is_some() && self.successor(name, |_| true).is_none()
+    }
+
+    /// True if both statements of the pair are current, and unchanged.
+    fn are_current(&self, conflict: &KnowledgeConflict) -> bool {
+        conflict.pair.iter().all(|it| self.has(it) && self.is_current(it.name()))
+    }
+
+    /// True if the decision for a replacement no longer holds. If one of the pair is gone, the replacement stays,
+    /// because it has that text.
+    fn is_withdrawn(&self, conflict: &KnowledgeConflict, replacement: &str) -> bool {
+        conflict.successor.as_deref() != Some(replacement)
+            // The pair may have lost against this very replacement, in another conflict.
+            && conflict.pair.iter().all(|it| self.has(it) && !self.conflicts().leads_to(it.name(), replacement))
+    }
+
+    /// Compares a conflict with what it should be.
+    fn fate<'a>(&self, conflict: &'a KnowledgeConflict) -> Fate<'a> {
+        if let Some(old) = conflict.replacements.iter().find(|it| self.is_withdrawn(conflict, it)) {
+            return Fate::Withdraw(old);
+        }
+        let left = conflict.pair.iter().filter(|it| self.has(it)).count();
+        if left == 0 || left == 1 && !conflict.is_replaced() {
+            return Fate::Delete;
+        }
+        let has_effect = conflict.successor.is_some() && conflict.text.is_none();
+        match &conflict.text {
+            _ if conflict.is_replaced() => Fate::Done,
+            Some(text) if self.are_current(conflict) => Fate::Replace(text),
+            _ if conflict.is_decided => Fate::Done,
+            _ if has_effect || self.are_current(conflict) => Fate::Undecided,
+            // Another decision has superseded one of the pair. If that is undone, the pair is found again.
+            _ => Fate::Delete,
+        }
     }
 }
 

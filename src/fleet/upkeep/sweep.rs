@@ -7,18 +7,19 @@ use folkmoot_core::document::{Address, Document, Write};
 use folkmoot_core::engine::write::WriteError;
 use folkmoot_core::engine::{Awaited, Liveness, Now, Replica};
 
-use crate::data::DataNode;
+use super::UpkeepHost;
 
 /// The number of documents that one step reads and may remove. Their removal holds the lock for about a millisecond.
 const DOCUMENTS_AT_ONCE: usize = 128;
 /// A step also ends when it has read this many bytes of documents.
 const BYTES_AT_ONCE: usize = 256 << 10;
 /// The time between two steps. So a sweep reads 6,400 documents in a second, and a million in three minutes.
-pub(crate) const STEP_EVERY: Duration = Duration::from_millis(20);
+pub(super) const STEP_EVERY: Duration = Duration::from_millis(20);
 
 /// The result of reading the documents of one step.
 #[derive(Debug, Default)]
-pub(crate) struct Step {
+pub struct Step {
+    /// The documents to remove.
     pub selected: Vec<Address>,
     /// The next step continues after this name. `None` at the end.
     pub next: Option<String>,
@@ -56,51 +57,70 @@ impl Step {
 
 /// Runs one step of a sweep. Returns [`Step::next`]. `select` gets the time up to which this node has the writes of
 /// its peers. So a node that is behind removes nothing that was renewed meanwhile.
-pub(crate) fn sweep_step(
-    node: &DataNode,
+pub fn sweep_step<H: UpkeepHost>(
+    host: &H,
     select: impl Fn(&Replica, Now) -> Step,
     remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), WriteError>,
 ) -> Option<String> {
-    let step = {
-        let replica = node.inner.replica.read();
-        replica.membership().synced(node.now()).map(|then| select(&replica, then)).unwrap_or_default()
-    };
-    if step.selected.is_empty() || node.check_node().is_err() {
-        return step.next;
+    let Step { selected: estimated, mut next } = host
+        .look(|replica| replica.membership().synced(host.now()).map(|then| select(replica, then)).unwrap_or_default());
+    if estimated.is_empty() || !host.takes_writes() {
+        return next;
     }
-    let next = node.inner.with_replica(|replica, now| {
-        // Select again under the write lock, because somebody may have written a document since the read.
-        let estimated = step.selected.len();
+    // Somebody may have written a document since the read.
+    let select_again = |replica: &mut Replica, now| {
         let step = replica.membership().synced_with_all(now).map(|then| select(replica, then)).unwrap_or_default();
         // Most quiet peers have not confirmed this time yet. The next sweep of the documents finds the rest.
-        if step.selected.len() < estimated {
+        if step.selected.len() < estimated.len() {
             replica.sweep_links();
         }
-        if node.check_not_stopping().is_ok()
-            && let Err(error) = remove(replica, &step.selected, now)
-        {
-            tracing::debug!(%error, "expired documents stay for now");
+        next = step.next;
+        step.selected
+    };
+    if let Err(error) = host.remove_by(select_again, remove) {
+        tracing::debug!(%error, "expired documents stay for now");
+    }
+    next
+}
+
+/// Runs a whole sweep. `select` gets the name after which its step begins.
+pub(super) async fn sweep<H: UpkeepHost>(
+    host: &H,
+    select: impl Fn(&Replica, Option<&str>, Now) -> Step + Send,
+    remove: fn(&mut Replica, &[Address], Now) -> Result<(), WriteError>,
+) {
+    let mut after: Option<String> = None;
+    loop {
+        after = sweep_step(host, |replica, now| select(replica, after.as_deref(), now), remove);
+        if after.is_none() {
+            return;
         }
-        step.next
-    });
-    next.ok()?
+        host.sleep(STEP_EVERY).await;
+    }
 }
 
 /// Deletes documents at once, without an expiry mark. Pass it to [`sweep_step`].
-pub(crate) fn delete(replica: &mut Replica, addresses: &[Address], now: Now) -> Result<(), WriteError> {
+pub fn delete(replica: &mut Replica, addresses: &[Address], now: Now) -> Result<(), WriteError> {
     let deletions = Vec::from_iter(addresses.iter().map(|address| (address.clone(), Write::Delete)));
     replica.write(&deletions, Awaited::Here, now).map(drop)
 }
 
 /// The number of reachable members that come before this node. Each member waits longer than the previous one. So
 /// usually only the first member removes a document, and the others take over if it cannot.
-pub(crate) fn turn(replica: &Replica) -> u64 {
+pub fn turn(replica: &Replica) -> u64 {
     let earlier = replica.members().present().filter(|member| *member < replica.id().node);
     earlier.filter(|member| replica.membership().liveness(member) != Liveness::Down).count() as u64
 }
 
+/// True for the live voter with the lowest id. Waits of hours or days need such a node, because each node counts them
+/// itself, and the member with the lowest id may be a host that lives for an hour.
+pub(super) fn is_first_voter(replica: &Replica) -> bool {
+    let voters = replica.ballots().voters().into_iter().flat_map(|voters| &voters.set).map(|voter| voter.node);
+    voters.filter(|node| replica.membership().liveness(node) == Liveness::Alive).min() == Some(replica.id().node)
+}
+
 /// The time since the newest write of a field arrived in this process. No wall clock can change it. `None` if the field
 /// has no value.
-pub(crate) fn held_ms(replica: &Replica, document: &Document, field: &str, now: Now) -> Option<u64> {
+pub fn held_ms(replica: &Replica, document: &Document, field: &str, now: Now) -> Option<u64> {
     replica.arrivals().age_ms(document, field, Now { wall_ms: 0, ..now })
 }

@@ -1,4 +1,5 @@
-//! Deletes old records. Every node reads all records in small steps, so no record depends on the node that wrote it.
+//! Deletes the records of old idempotency keys. Every node reads all records in small steps, so no record depends on the
+//! node that wrote it.
 //!
 //! A record that is deleted too early lets a repeat count twice. A record that is deleted too late only takes memory.
 //! So a node deletes a record only in these cases:
@@ -14,9 +15,13 @@ use folkmoot_core::document::Document;
 use folkmoot_core::document::collections::IDEMPOTENCY;
 use folkmoot_core::engine::{Liveness, Now, Replica};
 
-use super::record::{AT_MS, REQUEST};
-use crate::data::DataNode;
-use crate::data::sweep::{STEP_EVERY, Step, delete, held_ms, sweep_step, turn};
+use super::UpkeepHost;
+use super::sweep::{STEP_EVERY, Step, delete, held_ms, sweep, turn};
+
+/// The field of a record with the fingerprint of its request.
+pub const REQUEST: &str = "request";
+/// The field with the time of the request, in ms since the Unix epoch.
+pub const AT_MS: &str = "at_ms";
 
 /// The longest pause after the node has read all records.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
@@ -24,41 +29,15 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// first member deletes a record, and the others take over if it cannot. With 24 hours, the difference is 14 minutes.
 const TURNS_PER_AGE: u64 = 100;
 
-/// Says how long nodes remember idempotency keys, and how many. Use the same values on all nodes: a key is forgotten
-/// everywhere when one node deletes it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KeyRetention {
-    /// A key is remembered for at least this long. Choose more than the time for which your clients repeat a write.
-    pub age: Duration,
-    /// With this many keys, the node refuses writes with new keys. It never forgets a key to make room. Concurrent
-    /// requests and the other nodes can add keys above the limit.
-    pub keys_max: usize,
-}
-
-impl Default for KeyRetention {
-    /// The default allows 5 new keys in each second, all day.
-    fn default() -> Self {
-        Self { age: Duration::from_secs(24 * 3_600), keys_max: 500_000 }
-    }
-}
-
-/// Runs until the node stops.
-pub(crate) async fn delete_expired(node: DataNode) {
-    let age = node.state.idempotency.retention.age;
-    let pause = (age / 4).clamp(STEP_EVERY, PAUSE_MAX);
-    let mut after: Option<String> = None;
+pub(super) async fn delete_expired<H: UpkeepHost>(host: H, age: Duration) {
     loop {
-        tokio::select! {
-            () = tokio::time::sleep(if after.is_some() { STEP_EVERY } else { pause }) => {}
-            () = node.stopping() => return,
-        }
-        let select = |replica: &Replica, now| next_expired(replica, after.as_deref(), age, now);
-        after = sweep_step(&node, select, delete);
+        host.sleep((age / 4).clamp(STEP_EVERY, PAUSE_MAX)).await;
+        sweep(&host, |replica, after, now| next_expired(replica, after, age, now), delete).await;
     }
 }
 
 /// Selects the expired records among the next ones after the name `after`.
-pub(super) fn next_expired(replica: &Replica, after: Option<&str>, age: Duration, now: Now) -> Step {
+pub fn next_expired(replica: &Replica, after: Option<&str>, age: Duration, now: Now) -> Step {
     let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
     let age_ms = age_ms.saturating_add((age_ms / TURNS_PER_AGE).saturating_mul(turn(replica)));
     Step::in_collection(replica, IDEMPOTENCY, after, |name, record| is_expired(replica, name, record, age_ms, now))

@@ -1,6 +1,5 @@
 //! The time to live is an hour, so the timers of the nodes delete nothing. The tests pass later times instead.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::Durability;
@@ -10,10 +9,9 @@ use folkmoot_core::engine::{Now, Replica};
 use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
-use super::ages::Ages;
-use super::cleanup::Cleanup;
-use super::marking::next_expired;
-use crate::store::DataDir;
+use folkmoot_fleet::upkeep::marking::next_expired;
+use folkmoot_fleet::upkeep::{Ages, Cleanup};
+
 use crate::{Builder, DocumentWrite, Moment, Node, WriteBody};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -78,7 +76,17 @@ async fn clean_up(node: &Node) {
 }
 
 async fn run_rounds(node: &Node, cleanup: &mut Cleanup, later_ms: u64) {
-    wait(node, |replica| replica.membership().synced(node.data().now()).is_some()).await;
+    let is_settled = |replica: &Replica| {
+        let (membership, state) = (replica.membership(), replica.state());
+        let has_all = membership.cleanup_clock().covers_all(state.clock());
+        membership.synced(node.data().now()).is_some() && (has_all || !membership.has_quorum())
+    };
+    // Nothing tells a waiter that the clean-up clock has moved.
+    let began = std::time::Instant::now();
+    while !is_settled(&node.data().inner.replica.read()) {
+        assert!(began.elapsed() < LIMIT, "the clean-up clock stands still");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
     for _ in 0..8 {
         cleanup.step(node.data(), later(node, 0, later_ms));
         let now = node.data().inner.with_replica(|replica, now| {
@@ -95,7 +103,7 @@ async fn run_rounds(node: &Node, cleanup: &mut Cleanup, later_ms: u64) {
 #[tokio::test]
 async fn a_document_expires_with_its_last_timed_field_and_ignores_wall_clocks() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
+    let node = builder().data_dir(dir.path()).start().await.unwrap();
     declare(&node).await;
     put(&node, "c/one", json!({ "beat": 1 })).await;
     put(&node, "c/two", json!({ "beat": 1, "slow": 1 })).await;
@@ -106,7 +114,7 @@ async fn a_document_expires_with_its_last_timed_field_and_ignores_wall_clocks() 
     expire(&node, &["c/one"]);
     node.shutdown().await;
 
-    let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
+    let node = builder().data_dir(dir.path()).start().await.unwrap();
     assert!(expired(&node, 99 * HOUR_MS, 0).is_empty(), "after a restart, old stamps do not count");
     assert_eq!(expired(&node, 0, 6 * HOUR_MS), ["two"]);
     assert_eq!((fields(&node, "c/one"), node.cluster().status().collections["c"]), (None, 2));
@@ -117,25 +125,24 @@ async fn a_document_expires_with_its_last_timed_field_and_ignores_wall_clocks() 
 
 #[tokio::test]
 async fn the_running_time_before_a_restart_counts() {
-    let (data, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let dir = Arc::new(DataDir::lock(other.path(), None).unwrap());
-    let node = Node::builder().data_dir(data.path()).start().await.unwrap();
+    let data = tempfile::tempdir().unwrap();
+    let node = builder().data_dir(data.path()).start().await.unwrap();
     declare(&node).await;
     put(&node, "c/old", json!({ "beat": 1 })).await;
     put(&node, "c/renewed", json!({ "beat": 1 })).await;
     let mut ages = Ages::default();
     ages.note(&node.data().inner.replica.read(), node.data().now());
     put(&node, "c/renewed", json!({ "beat": 1 })).await;
-    ages.save(dir.clone(), later(&node, 0, HOUR_MS * 3 / 4)).await;
+    let mut saved = ages.encode(later(&node, 0, HOUR_MS * 3 / 4));
     node.shutdown().await;
 
-    let node = Node::builder().data_dir(data.path()).start().await.unwrap();
-    let expired = |ms| expired_by(&node, &Ages::load(&Arc::downgrade(&dir)), later(&node, 0, ms));
-    assert_eq!((expired(HOUR_MS / 8), expired(HOUR_MS / 2)), (vec![], vec!["old".to_owned()]));
-    let mut damaged = dir.ages().unwrap().unwrap();
-    damaged[r#"{"earlier_ms":"#.len()] = b'9';
-    dir.save_ages(&damaged).unwrap();
-    assert!(expired(HOUR_MS / 2).is_empty());
+    let node = builder().data_dir(data.path()).start().await.unwrap();
+    let expired = |saved: &[u8], ms| {
+        expired_by(&node, &Ages::decode(Some(saved.to_vec()), node.data().now()), later(&node, 0, ms))
+    };
+    assert_eq!((expired(&saved, HOUR_MS / 8), expired(&saved, HOUR_MS / 2)), (vec![], vec!["old".to_owned()]));
+    saved[r#"{"earlier_ms":"#.len()] = b'9';
+    assert!(expired(&saved, HOUR_MS / 2).is_empty());
     node.shutdown().await;
 }
 
@@ -143,7 +150,7 @@ async fn the_running_time_before_a_restart_counts() {
 #[tokio::test]
 async fn a_document_expires_although_the_node_restarts_again_and_again() {
     let dir = tempfile::tempdir().unwrap();
-    let start = async || Node::builder().data_dir(dir.path()).start().await.unwrap();
+    let start = async || builder().data_dir(dir.path()).start().await.unwrap();
     let mut node = start().await;
     let beat = json!({ "type": "lww", "ttl_ms": 1_500 });
     put(&node, "schemas/c", json!({ "definition": { "ttl_delete": true, "fields": { "beat": beat } } })).await;
@@ -160,7 +167,7 @@ async fn a_document_expires_although_the_node_restarts_again_and_again() {
 #[tokio::test]
 async fn watches_and_the_history_show_one_deletion_and_a_new_document_starts_empty() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
+    let node = builder().data_dir(dir.path()).start().await.unwrap();
     declare(&node).await;
     put(&node, "c/a", json!({ "beat": 1, "owner": "ada" })).await;
     put(&node, "c/b", json!({ "beat": 1, "owner": "bob" })).await;
@@ -201,12 +208,11 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     write(&oak, "c/deleted", WriteBody::Delete).await;
     expire(&oak, &["c/renewed", "c/edited", "c/permanent"]);
     let mut cleanup = Cleanup::default();
+    // Once the other member is away, the rounds go on. They free only the documents that it cannot know.
     run_rounds(&oak, &mut cleanup, 0).await;
-    // After an hour, the rounds go on. They free only the documents that the other member cannot know.
-    run_rounds(&oak, &mut cleanup, 2 * HOUR_MS).await;
     put(&oak, "c/newer", whole.clone()).await;
     expire(&oak, &["c/newer"]);
-    run_rounds(&oak, &mut cleanup, 2 * HOUR_MS).await;
+    run_rounds(&oak, &mut cleanup, 0).await;
     let values = |name| oak.data().inner.replica.read().state().document(name).map_or(0, |it| it.live_cells().count());
     assert!(values("c/newer") == 0 && values("c/edited") > 0);
     for name in ["c/renewed", "c/deleted"] {
@@ -232,7 +238,7 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
 
 #[tokio::test]
 async fn the_removal_of_an_element_or_a_key_is_a_renewal() {
-    let node = Node::builder().start().await.unwrap();
+    let node = builder().start().await.unwrap();
     let timed = |kind: &str| json!({ "type": kind, "ttl_ms": HOUR_MS });
     let schema = json!({ "ttl_delete": true, "fields": { "set": timed("orset"), "map": timed("map") } });
     put(&node, "schemas/c", json!({ "definition": schema })).await;
@@ -244,22 +250,30 @@ async fn the_removal_of_an_element_or_a_key_is_a_renewal() {
     put(&node, "c/a", json!({ "set": ["a", "b"], "map": { "a": 1, "b": 1 } })).await;
     for edit in edits {
         let mut ages = Ages::default();
-        let now = node.data().now();
-        ages.note(&node.data().inner.replica.read(), now);
+        ages.note(&node.data().inner.replica.read(), node.data().now());
+        // These are the notes of a start that has run for another hour.
+        let ages = Ages::decode(Some(ages.encode(later(&node, 0, HOUR_MS))), node.data().now());
         let age_ms = |field: &str| {
-            let (then, replica) = (later(&node, 0, HOUR_MS), node.data().inner.replica.read());
-            ages.of(&replica, replica.state().document("c/a").unwrap(), field, then)
+            let replica = node.data().inner.replica.read();
+            ages.of(&replica, replica.state().document("c/a").unwrap(), field, node.data().now()).unwrap()
         };
         assert!(age_ms(edit.field()) >= HOUR_MS);
         write(&node, "c/a", WriteBody::Edits(vec![edit.clone()])).await;
-        assert_eq!(age_ms(edit.field()), 0, "{edit:?}");
+        assert!(age_ms(edit.field()) < HOUR_MS, "{edit:?}");
     }
     write(&node, "c/a", WriteBody::Edits(vec![Edit::Unset { field: "set".into() }])).await;
     assert_eq!(fields(&node, "c/a"), Some(json!({ "map": { "a": 1 } })));
 }
 
+/// The rounds of the cleanup wait for the clean-up clock, and for the voters to count a member as away.
+fn builder() -> Builder {
+    let mut builder = Node::builder();
+    (builder.limits.collect_ms, builder.limits.away_ms) = (20, 2_000);
+    builder
+}
+
 fn listening(name: &str) -> Builder {
-    Node::builder().name(name).listen("/ip4/127.0.0.1/tcp/0")
+    builder().name(name).listen("/ip4/127.0.0.1/tcp/0")
 }
 
 /// Starts two nodes, cuts the link between them, deletes `c/a` on the first one, and edits it on the second one.
@@ -361,25 +375,36 @@ async fn a_new_node_undoes_a_deletion_with_the_newest_ops_of_writers_without_a_h
 async fn the_copies_of_removed_shares_wait_for_an_absent_member_and_are_freed_silently() {
     let dir = tempfile::tempdir().unwrap();
     let [oak, elm] = delete_beside_an_edit(listening("oak").data_dir(dir.path()), listening("elm")).await;
-    put(&oak, "c/b", json!({ "kept": 1 })).await;
-    for edit in [Edit::Incr { field: "n".into(), by: 5 }, Edit::Unset { field: "n".into() }] {
-        write(&oak, "c/b", WriteBody::Edits(vec![edit])).await;
+    heal([&oak, &elm]).await;
+    let count = |by| WriteBody::Edits(vec![Edit::Incr { field: "n".into(), by }]);
+    put(&elm, "c/b", json!({ "kept": 1 })).await;
+    write(&elm, "c/b", count(5)).await;
+    wait(&oak, |replica| replica.view("c/b").is_some_and(|view| view.fields.contains_key("n"))).await;
+    oak.chaos().set_blocked([elm.id()]);
+    wait(&oak, |replica| !replica.membership().unreachable().is_empty()).await;
+    // The absent member has no share in the second counter.
+    put(&oak, "c/own", json!({})).await;
+    write(&oak, "c/own", count(1)).await;
+    for name in ["c/b", "c/own"] {
+        write(&oak, name, WriteBody::Edits(vec![Edit::Unset { field: "n".into() }])).await;
     }
-    let has_copies = || oak.data().inner.replica.read().state().document("c/b").unwrap().cells_of("n").next().is_some();
+    let has_copies =
+        |name| oak.data().inner.replica.read().state().document(name).unwrap().cells_of("n").any(|it| it.has_value());
     let etag = || oak.read(&address("c/b")).unwrap().document.unwrap().etag;
     let versions = async || oak.history().versions(&address("c/b"), None, 10).await.unwrap().items.len();
     let (tag, before, changes) = (etag(), versions().await, oak.watch("c/b", None).unwrap());
     let mut cleanup = Cleanup::default();
-    for hours in [0, 2, 4] {
+    for hours in [0, 2, 1_000] {
         run_rounds(&oak, &mut cleanup, hours * HOUR_MS).await;
     }
-    assert!(has_copies(), "the absent member may still increment");
-    heal([&oak, &elm]).await;
+    assert_eq!(["c/b", "c/own"].map(has_copies), [true, false], "the absent member may still add to its share");
+    oak.chaos().set_blocked([]);
+    wait(&oak, |replica| replica.membership().unreachable().is_empty()).await;
     let mut cleanup = Cleanup::default();
     for _ in 0..2 {
         run_rounds(&oak, &mut cleanup, 0).await;
     }
-    assert_eq!((has_copies(), etag(), versions().await), (false, tag, before));
+    assert_eq!((has_copies("c/b"), etag(), versions().await), (false, tag, before));
     put(&oak, "c/b-last", json!({})).await;
     assert_eq!(changes.map(|change| change.address).take(1).collect::<Vec<_>>().await, [address("c/b-last")]);
     for node in [oak, elm] {

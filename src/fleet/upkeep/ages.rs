@@ -6,7 +6,8 @@
 //! node.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::document::{Document, EntryRef};
@@ -14,9 +15,12 @@ use folkmoot_core::engine::{Now, Replica};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::data::DataNode;
-use crate::runtime::supervisor::run_blocking;
-use crate::store::DataDir;
+use super::marking::expiring_collections;
+use super::sweep::held_ms;
+use super::waiting::at_most;
+use super::{Note, UpkeepHost};
+use crate::host::{either, locked};
+use crate::{messages, tasks};
 
 /// The time between two notes. After a restart, an op can look younger by up to twice this time.
 const NOTE_EVERY: Duration = Duration::from_secs(300);
@@ -26,61 +30,64 @@ const NOTE_FIRST: Duration = Duration::from_millis(500);
 /// notes after a year.
 const PART: u64 = 8;
 
+/// The notes of a node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Ages {
+pub struct Ages {
     /// The running time of all earlier starts.
     earlier_ms: u64,
     /// For each replica: a seq, and the total running time at which this node had it. The oldest comes first.
     notes: BTreeMap<String, Vec<(u64, u64)>>,
+    /// The monotonic time from which this start counts, in ms.
+    #[serde(skip)]
+    started_ms: u64,
 }
 
-/// A copy of the ages as of the last note, for other background tasks.
-#[derive(Debug, Default)]
-pub(crate) struct NotedAges(pub(crate) parking_lot::Mutex<Arc<Ages>>);
-
-/// Locked while the ages are saved. The data directory stays locked for that time.
-#[derive(Debug, Default)]
-pub(crate) struct SavingAges(tokio::sync::Mutex<()>);
-
-impl SavingAges {
-    /// Waits for a save that has begun.
-    pub async fn finished(&self) {
-        drop(self.0.lock().await);
+/// Takes notes while the node has data whose age matters.
+pub(super) async fn keep_notes<H: UpkeepHost>(host: H) {
+    let (started, mut ages) = (host.clock(), Ages::decode(host.load(Note::Ages), host.now()));
+    let are_needed = |replica: &Replica| {
+        let state = replica.state();
+        [messages::COLLECTION, tasks::COLLECTION].iter().any(|it| state.visible_in(it).next().is_some())
+            || state.leftovers_from(Bound::Unbounded).next().is_some()
+            || replica.members().latest_expiry().is_some()
+            || expiring_collections(replica).next().is_some()
+    };
+    loop {
+        *locked(&host.tables().ages) = Arc::new(ages.clone());
+        // The pause doubles after a start, so that a short run counts too.
+        host.sleep(((host.clock() - started) / 2).clamp(NOTE_FIRST, NOTE_EVERY)).await;
+        let changes = (host.changes(), host.member_changes());
+        if !host.look(are_needed) {
+            let changed =
+                async { _ = either(host.changed_since(changes.0), host.members_changed_since(changes.1)).await };
+            at_most(&host, NOTE_EVERY, changed).await;
+        }
+        if host.look(are_needed) {
+            // The time is read under the lock, so that no op is newer than its note.
+            host.look(|replica| ages.note(replica, host.now()));
+            if let Err(error) = host.save(Note::Ages, ages.encode(host.now())).await {
+                tracing::warn!(error, "after a restart, documents with `ttl_delete` may stay longer");
+            }
+        }
     }
 }
 
-/// The time from one note to the next. It doubles after a start, so that a short run counts too.
-pub(super) fn note_pause(running: Duration) -> Duration {
-    (running / 2).clamp(NOTE_FIRST, NOTE_EVERY)
-}
-
 impl Ages {
-    /// A missing or damaged file only delays deletions.
-    pub fn load(dir: &Weak<DataDir>) -> Self {
+    /// Reads what an earlier start has saved. Missing or damaged notes only delay deletions.
+    pub fn decode(bytes: Option<Vec<u8>>, now: Now) -> Self {
         let parse = |bytes: Vec<u8>| {
             let (body, sum) = bytes.split_last_chunk()?;
             serde_json::from_slice(body).ok().filter(|_| xxh3_64(body) == u64::from_le_bytes(*sum))
         };
-        dir.upgrade().and_then(|dir| dir.ages().ok()?).and_then(parse).unwrap_or_default()
+        Self { started_ms: now.mono_ms(), ..bytes.and_then(parse).unwrap_or_default() }
     }
 
-    pub async fn note_and_save(&mut self, node: &DataNode, dir: &Weak<DataDir>) {
-        // The time is read under the lock, so that no op is newer than its note.
-        self.note(&node.inner.replica.read(), node.now());
-        *node.state.noted_ages.0.lock() = Arc::new(self.clone());
-        let _saving = node.state.saving_ages.0.lock().await;
-        if let Some(dir) = dir.upgrade().filter(|_| !node.inner.is_stopping()) {
-            self.save(dir, node.now()).await;
-        }
-    }
-
-    pub async fn save(&self, dir: Arc<DataDir>, now: Now) {
+    /// The notes as JSON, and a checksum.
+    pub fn encode(&self, now: Now) -> Vec<u8> {
         let saved = serde_json::json!({ "earlier_ms": self.total_ms(now), "notes": self.notes });
         let mut bytes = saved.to_string().into_bytes();
         bytes.extend(xxh3_64(&bytes).to_le_bytes());
-        if let Err(error) = run_blocking(move || dir.save_ages(&bytes)).await {
-            tracing::warn!(%error, "after a restart, documents with `ttl_delete` may stay longer");
-        }
+        bytes
     }
 
     /// Records the vector clock of this node, with the running time.
@@ -98,21 +105,23 @@ impl Ages {
         }
     }
 
-    /// The newest write of a field is at least this old.
-    pub fn of(&self, replica: &Replica, document: &Document, field: &str, now: Now) -> u64 {
+    /// The newest write of a field is at least this old, by the notes or by its arrival in this process. No wall clock
+    /// can change the result. `None` if the field has no value.
+    pub fn of(&self, replica: &Replica, document: &Document, field: &str, now: Now) -> Option<u64> {
         let entries = document.cells_of(field).flat_map(|cell| cell.valued());
-        entries.map(|entry| self.of_entry(replica, &entry, now)).min().unwrap_or(0)
+        let noted_ms = entries.map(|entry| self.of_entry(replica, &entry, now)).min().unwrap_or(0);
+        Some(held_ms(replica, document, field, now)?.max(noted_ms))
     }
 
     /// An entry is at least this old.
-    pub fn of_entry(&self, replica: &Replica, entry: &EntryRef<'_>, now: Now) -> u64 {
+    pub(super) fn of_entry(&self, replica: &Replica, entry: &EntryRef<'_>, now: Now) -> u64 {
         let notes = self.notes.get(replica.state().replica_table().name(entry.dot.slot()));
         let note = notes.and_then(|notes| notes.get(notes.partition_point(|(seq, _)| *seq < entry.dot.seq())));
         note.map_or(0, |(_, at_ms)| self.total_ms(now).saturating_sub(*at_ms))
     }
 
     fn total_ms(&self, now: Now) -> u64 {
-        self.earlier_ms.saturating_add(now.mono_ms())
+        self.earlier_ms.saturating_add(now.mono_ms().saturating_sub(self.started_ms))
     }
 }
 

@@ -1,8 +1,8 @@
 //! Frees cells that readers do not see.
 //!
-//! - The [leftovers] of a deletion stay for the retention. So does their conflict.
-//! - A record of removed increments is needed until each concurrent increment has arrived. The rounds of the
-//!   [cleanup](super::cleanup) show this. While a member is away, the record stays for the retention.
+//! - The [leftovers] of a deletion stay for `Limits::leftovers_ms`. So does their conflict.
+//! - A record of removed increments is needed until each concurrent write has arrived. The rounds of the
+//!   [cleanup](super::cleanup) show this. If an absent member may have made such a write, the record waits for it.
 //!
 //! The retention counts the running time of this node, so a wrong wall clock cannot end it.
 
@@ -11,28 +11,30 @@ use std::ops::Bound;
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::cell::is_removed_shares;
-use folkmoot_core::crdt::counter::is_needless;
+use folkmoot_core::crdt::counter::{AbsentMembers, is_awaited, is_needless};
 use folkmoot_core::document::{CellRef, Document, EntryRef, leftovers};
 use folkmoot_core::engine::state::Deleted;
 use folkmoot_core::engine::{Now, Replica};
 
-use super::ages::Ages;
-use crate::data::DataNode;
-use crate::data::sweep::{Step, sweep_step, turn};
+use super::sweep::{Step, sweep_step, turn};
+use super::{Ages, UpkeepHost};
 
-const HOUR_MS: u64 = 3_600_000;
-const RETENTION_MS: u64 = 7 * 24 * HOUR_MS;
-/// The time between two sweeps, if nothing waits for the rounds.
-const PAUSE_MS: u64 = HOUR_MS;
 /// Each member waits two pauses longer than the previous member, but only for this many members.
 const TURNS_MAX: u64 = 4;
 
+/// The time between two sweeps if nothing waits for the rounds, in ms. By default, that is an hour.
+pub(super) fn pause_ms(replica: &Replica) -> u64 {
+    replica.config().limits.leftovers_ms / (7 * 24)
+}
+
 /// The findings of the rounds of the cleanup.
-pub(super) struct Rounds {
+pub(super) struct Rounds<'a> {
     /// A round has just ended.
     pub has_ended: bool,
-    pub is_any_away: bool,
-    /// All ops that are concurrent with these ops have arrived.
+    pub absent: &'a AbsentMembers,
+    /// Rises whenever `absent` changes.
+    pub absent_changes: u64,
+    /// All ops that are concurrent with these ops have arrived, except those of the absent members.
     pub old: Option<Clock>,
 }
 
@@ -42,7 +44,7 @@ pub(super) struct Sweep {
     after: Option<String>,
     /// The start of the last sweep, in ms.
     started_ms: u64,
-    /// The state's count of changes at that time.
+    /// The changes of the leftovers and of the absent members until then.
     changes: u64,
     /// True if the last sweep saw a record that only the rounds keep.
     has_waiting: Cell<bool>,
@@ -57,33 +59,31 @@ impl Sweep {
         self.has_waiting.get()
     }
 
-    pub fn step(&mut self, node: &DataNode, rounds: &Rounds, now: Now) {
-        if !self.is_under_way() && !self.start_if_due(node, rounds, now) {
+    pub fn step<H: UpkeepHost>(&mut self, host: &H, rounds: &Rounds<'_>, ages: &Ages, now: Now) {
+        let is_synced = |replica: &Replica| replica.membership().synced(host.now()).is_some();
+        if !self.is_under_way() && !host.look(|replica| self.start_if_due(replica, rounds, is_synced(replica), now)) {
             return;
         }
-        let ages = node.state.noted_ages.0.lock().clone();
-        let turn = turn(&node.inner.replica.read()).min(TURNS_MAX);
-        let retention_ms = RETENTION_MS + turn * 2 * PAUSE_MS;
-        let rules = Rules { ages: &ages, old: rounds.old.as_ref(), retention_ms, has_waiting: &self.has_waiting, now };
+        let retention_ms = host.look(|it| it.config().limits.leftovers_ms + turn(it).min(TURNS_MAX) * 2 * pause_ms(it));
+        let rules = Rules { ages, rounds, retention_ms, has_waiting: &self.has_waiting, now };
         let select = |replica: &Replica, _| {
             let from = self.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             Step::over(replica.state().leftovers_from(from), |name, it| !rules.due(replica, name, it).is_empty())
         };
-        self.after = sweep_step(node, select, |replica, addresses, now| {
+        self.after = sweep_step(host, select, |replica, addresses, now| {
             replica.free_leftovers(addresses, |replica, name, document| rules.due(replica, name, document), now)
         });
     }
 
     /// An idle node sweeps only once in a pause.
-    fn start_if_due(&mut self, node: &DataNode, rounds: &Rounds, now: Now) -> bool {
-        let replica = node.inner.replica.read();
-        let changes = replica.state().leftovers().changes();
+    fn start_if_due(&mut self, replica: &Replica, rounds: &Rounds<'_>, is_synced: bool, now: Now) -> bool {
+        let changes = replica.state().leftovers().changes() + rounds.absent_changes;
         let is_due = match self.needs_rounds() {
             true => rounds.has_ended && rounds.old.is_some(),
-            false => changes != self.changes && !rounds.is_any_away,
+            false => changes != self.changes,
         };
-        let is_due = is_due || now.mono_ms() >= self.started_ms + PAUSE_MS;
-        if !is_due || !replica.membership().has_caught_up() || replica.membership().synced(node.now()).is_none() {
+        let is_due = is_due || now.mono_ms() >= self.started_ms + pause_ms(replica);
+        if !is_due || !replica.membership().has_caught_up() || !is_synced {
             return false;
         }
         (self.started_ms, self.changes) = (now.mono_ms(), changes);
@@ -94,7 +94,7 @@ impl Sweep {
 
 struct Rules<'a> {
     ages: &'a Ages,
-    old: Option<&'a Clock>,
+    rounds: &'a Rounds<'a>,
     retention_ms: u64,
     has_waiting: &'a Cell<bool>,
     now: Now,
@@ -104,10 +104,13 @@ impl Rules<'_> {
     /// The cells of a document that can be freed now.
     fn due<'d>(&self, replica: &Replica, name: &str, document: &'d Document) -> Vec<CellRef<'d>> {
         let is_over = |cell: CellRef<'_>| cell.valued().all(|entry| self.age_ms(replica, &entry) >= self.retention_ms);
-        let is_old = |cell: CellRef<'_>| self.old.is_some_and(|old| cell.valued().all(|entry| old.covers(entry.dot)));
+        let (Rounds { old, absent, .. }, table) = (self.rounds, replica.state().replica_table());
+        let is_old =
+            |cell: &CellRef<'_>| old.as_ref().is_some_and(|old| cell.valued().all(|entry| old.covers(entry.dot)));
         let records = document.live_cells().filter(|cell| is_removed_shares(cell.key));
-        let records = records.filter(|cell| is_needless(document, *cell, replica.state().replica_table()));
-        let (mut due, waiting): (Vec<_>, Vec<_>) = records.partition(|cell| is_old(*cell) || is_over(*cell));
+        let records =
+            records.filter(|cell| is_needless(document, *cell, table) && !is_awaited(document, *cell, table, absent));
+        let (mut due, waiting): (Vec<_>, Vec<_>) = records.partition(is_old);
         self.has_waiting.set(self.has_waiting.get() || !waiting.is_empty());
         // After a long partition, the edit is old when the deletion arrives.
         let was_listed = replica.state().leftovers().since(name).is_some_and(|since| match since {

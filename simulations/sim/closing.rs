@@ -1,0 +1,170 @@
+//! The last checks of a run: all views agree, and a year after the workload has deleted its data, nothing is left over.
+
+use std::time::Duration;
+
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::{Address, Write};
+use folkmoot_core::engine::Input;
+use folkmoot_core::engine::members::eviction::NotLost;
+use folkmoot_fleet::members::{EvictError, evict};
+use folkmoot_fleet::{Host, workers};
+
+use super::driver::Driver;
+use super::oracle::{Verdict, leftovers, views};
+use super::probe::Probe;
+use super::retention::SESSIONS;
+use super::simulation::Simulation;
+use super::workload::Kind;
+use super::world::World;
+
+/// The answers of the nodes must be equal within this time. It allows for a lease, and for the voters' turns.
+const VIEWS_US: u64 = 15_000_000;
+/// Half a year, in µs. Two such steps pass, because the first one ends presences, whose silences then get old.
+const HALF_YEAR_US: u64 = 183 * 86_400_000_000;
+/// The time that the nodes get between the steps of the third act.
+const STEP_US: u64 = 6_000_000;
+/// The time that the clean-ups get at the end. Each of their rounds takes about 5 s.
+const CLEAN_US: u64 = 180_000_000;
+/// A run with more replicas measures the cost of an old cluster.
+const REPLICAS_MAX: usize = 10_000;
+
+/// The workload does not delete from these collections, because the upkeep must.
+const LEFT_TO_UPKEEP: [&str; 7] =
+    [SESSIONS, "idempotency", "mailboxes", "cache", "tasks", "disputes", "observation_vectors"];
+
+impl World {
+    /// False for the scenario of a user's program, and for one that measures a large or old cluster.
+    fn has_last_checks(&self) -> bool {
+        let scenario = &self.plan.scenario;
+        !scenario.is_about_own_program() && !self.is_large() && self.ledger.all().count() <= REPLICAS_MAX
+    }
+
+    pub(super) fn check_watched(&mut self, host: usize, thorough: bool) {
+        let is_due = self.finding.is_none() && self.has_last_checks();
+        let Some(process) = self.hosts[host].process.as_mut().filter(|_| is_due) else { return };
+        let verdict = process.watched.check(&process.replica, thorough);
+        self.record_verdict(host, verdict);
+    }
+}
+
+impl Simulation {
+    /// Runs until `check` passes at one moment. Reports its last failure if that does not happen in time.
+    fn until_passed(&mut self, within_us: u64, every_us: u64, check: impl Fn(&mut Driver) -> (usize, Verdict)) {
+        let deadline_us = self.driver.world.now_us + within_us;
+        while self.driver.world.finding.is_none() {
+            match check(&mut self.driver) {
+                (_, Ok(())) => return,
+                (host, failed) if self.driver.world.now_us >= deadline_us => {
+                    self.driver.world.record_verdict(host, failed)
+                }
+                _ => self.run_until(self.driver.world.now_us + every_us),
+            }
+        }
+    }
+
+    /// Without voters, nobody knows the leases, and nobody hears from all members.
+    pub(super) fn check_views(&mut self) {
+        if self.driver.world.has_last_checks() && self.driver.world.has_quorum() {
+            self.until_passed(VIEWS_US, 200_000, |driver| {
+                let hosts = driver.world.stayers();
+                let answers = |host| Some((host, driver.lend(host, None, views::answers)?));
+                let all = Vec::from_iter(hosts.into_iter().filter_map(answers));
+                (0, views::check_alike(&all))
+            });
+        }
+    }
+
+    /// Without voters, no member counts as away, so the clean-ups wait.
+    pub(super) fn third_act(&mut self) {
+        let world = &self.driver.world;
+        if !world.has_last_checks() || world.finding.is_some() {
+            return;
+        }
+        self.driver.world.stayers().into_iter().for_each(|host| self.driver.world.check_watched(host, true));
+        let Some(home) = self.driver.world.home_with_quorum() else { return };
+        self.driver.delete_data(home);
+        self.remove_lost_hosts(home);
+        for _ in 0..2 {
+            self.run_until(self.driver.world.now_us + STEP_US);
+            self.driver.skip(HALF_YEAR_US);
+        }
+        self.until_passed(CLEAN_US, 2_000_000, |driver| {
+            let world = &driver.world;
+            // Only all voters together can free a register.
+            let frees = world
+                .staying_replicas()
+                .filter_map(|replica| replica.ballots().voters())
+                .flat_map(|it| &it.set)
+                .all(|voter| world.staying_replicas().any(|it| it.ballots().store() == voter.store));
+            for host in driver.world.stayers() {
+                let Some(sim_host) = driver.world.hosts[host].process.as_ref().map(|it| it.sim_host.clone()) else {
+                    continue;
+                };
+                let cache = driver.programs.caches.at(&sim_host);
+                if let Some(failed @ Err(_)) = driver.lend(host, None, |_| leftovers::check(&cache, frees)) {
+                    return (host, failed);
+                }
+            }
+            driver.world.probes.reached(Probe::NothingLeft);
+            (0, Ok(()))
+        });
+        self.driver.world.stayers().into_iter().for_each(|host| self.driver.world.check_watched(host, true));
+    }
+
+    /// An operator stops the hosts that should not run, and removes the permanent members that will not return. A
+    /// bystander that counts as away stays, unless it might renew a session: those wait for it.
+    fn remove_lost_hosts(&mut self, home: usize) {
+        let driver = &mut self.driver;
+        for host in 0..driver.world.hosts.len() {
+            if !driver.world.hosts[host].stays {
+                driver.stop(host, false);
+            }
+        }
+        self.run_until(self.driver.world.now_us + STEP_US / 2);
+        let world = &mut self.driver.world;
+        let Some(replica) = world.hosts[home].replica() else { return };
+        let (members, has_sessions) = (
+            replica.members(),
+            [Kind::Ttl, Kind::Worker].iter().any(|it| world.plan.scenario.workload.mix.contains_key(it)),
+        );
+        let is_lost =
+            |node: &_| !members.is_ephemeral(node) && !world.staying_replicas().any(|it| it.id().node == *node);
+        let lost = members.present().chain(members.expired().copied()).filter(is_lost);
+        let stays =
+            |node: &_| members[node].name == "bystander" && replica.membership().away().contains(node) && !has_sessions;
+        for member in Vec::from_iter(lost.filter(|node| !stays(node))) {
+            world.begin_flow(home, None, move |sim_host| async move {
+                while evict(&sim_host, member, "operator")
+                    .await
+                    .is_err_and(|error| !matches!(error, EvictError::NotLost(NotLost::Gone(_))))
+                {
+                    sim_host.sleep(Duration::from_millis(500)).await;
+                }
+            });
+        }
+    }
+}
+
+impl Driver {
+    fn delete_data(&mut self, home: usize) {
+        let Some(replica) = self.world.hosts[home].replica() else { return };
+        let is_of_workload = |name: &str| {
+            let is_automatic = name.starts_with("workers/auto-");
+            let stays = leftovers::is_kept(name) || name.starts_with("members/") || name.starts_with("replicas/");
+            let is_of_host = name.strip_prefix("workers/").is_some_and(|id| workers::node_of(replica, id).is_some());
+            !stays && !is_automatic && !is_of_host && !LEFT_TO_UPKEEP.contains(&collection_of(name))
+        };
+        let names = replica.state().visible("", None).filter(|(name, _)| is_of_workload(name));
+        let deletions = Vec::from_iter(names.filter_map(|(name, _)| Some((Address::parse(name).ok()?, Write::Delete))));
+        deletions.chunks(32).for_each(|deletions| self.write(home, deletions));
+    }
+
+    /// Lets time pass at all hosts, as if they had been suspended.
+    fn skip(&mut self, us: u64) {
+        self.world.hosts.iter_mut().for_each(|host| host.clock.skipped_us += us);
+        for host in self.world.stayers() {
+            self.input(host, Input::Tick);
+            self.continue_host(host);
+        }
+    }
+}

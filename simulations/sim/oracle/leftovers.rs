@@ -1,0 +1,76 @@
+//! Nothing is left over. When the workload has deleted its data and all retentions have passed, each node is back at its
+//! starting size, plus [`BYTES_PER_START`] for each start.
+
+use std::ops::Bound;
+
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::paxos::request::GUARD;
+use folkmoot_fleet::cache::Cache;
+use folkmoot_fleet::tasks::Tasks;
+use folkmoot_fleet::upkeep::UpkeepHost;
+use folkmoot_fleet::{messages, workers};
+
+use super::{Verdict, wrong};
+
+/// What a start may leave in the documents about members: its member's document, its host's worker and its fence.
+const BYTES_PER_START: usize = 2 << 10;
+
+/// The schemas are the starting size. The other collections have bounds of their own, whatever the age of the cluster.
+const BOUNDED: [&str; 3] = ["schemas", "invalidations", "repeats"];
+
+/// These grow with each partition and each decided conflict: see `docs/limits.md`.
+const UNBOUNDED: [&str; 2] = ["partitions", "conflicts"];
+
+/// True for the documents that stay, and count towards [`BYTES_PER_START`].
+pub fn is_about_member(replica: &Replica, name: &str) -> bool {
+    match name.split_once('/') {
+        Some((workers::COLLECTION, id)) => workers::node_of(replica, id)
+            .is_some_and(|node| replica.members().is_present(&node) || !replica.members().is_ephemeral(&node)),
+        other => matches!(other, Some(("members" | "replicas", _))),
+    }
+}
+
+pub fn is_kept(name: &str) -> bool {
+    let is_counter = name.strip_prefix(messages::COLLECTION).is_some_and(|id| id == format!("/{}", messages::COUNTER));
+    is_counter || BOUNDED.iter().chain(&UNBOUNDED).any(|kept| *kept == collection_of(name))
+}
+
+pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict {
+    let host = &cache.host;
+    let tables = [
+        ("queues in its index", Tasks::on(host.clone()).with_index(|index| index.depths().count())),
+        ("accounts of capacity", host.accounts().workers().len()),
+        ("contacts of other workers", host.tables().contacts.count().saturating_sub(1)),
+        ("entries in its cache", cache.statistics().entries as usize),
+    ];
+    host.look(|replica| {
+        let (state, ballots) = (replica.state(), replica.ballots());
+        let documents = || state.names_from(Bound::Unbounded).filter(|(name, _)| !is_kept(name));
+        if let Some((name, document)) = documents().find(|(name, _)| !is_about_member(replica, name)) {
+            let (values, visible) = (document.live_cells().count(), state.is_visible(name));
+            return wrong("leftovers", format!("{name} stays, with {values} values (visible: {visible})"));
+        }
+        let bytes: usize = documents().map(|(name, document)| name.len() + document.bytes()).sum();
+        let of_members = |name: &str| ["members/", "replicas/", "capacity/"].iter().any(|it| name.starts_with(it));
+        let registers = ballots
+            .acceptor()
+            .registers()
+            .filter(|(name, _)| name.strip_prefix(GUARD).is_some_and(|it| !of_members(it)));
+        let indexes = replica.indexes().iter().filter(|(of, _)| !state.collections().any(|(name, _)| name == *of));
+        let counts = [
+            ("tombstones", state.counts().tombstones),
+            ("bytes too many about members", bytes.saturating_sub(BYTES_PER_START * state.replica_table().len())),
+            (
+                "registers too many",
+                registers.count().saturating_sub(replica.config().limits.registers) * usize::from(frees_registers),
+            ),
+            ("keys in its indexes", indexes.flat_map(|(_, indexes)| indexes).map(|it| it.index.groups().len()).sum()),
+            ("conflicts", replica.conflicts().iter().filter(|conflict| !state.is_visible(&conflict.document)).count()),
+        ];
+        match tables.into_iter().chain(counts).find(|(_, count)| *count > 0) {
+            Some((what, count)) => wrong("leftovers", format!("the node still has {count} {what}")),
+            None => Ok(()),
+        }
+    })
+}

@@ -1,0 +1,125 @@
+//! Every view agrees. A copy that is kept from a watch equals a fresh read. And voters and other members give the same
+//! answers about VMs, tasks, workers and hosts, or say that they do not know.
+//!
+//! Other members learn about a lock only from the voters, so [`locks`](super::locks) covers that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use folkmoot_core::document::Document;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::paxos::LeaseState;
+use folkmoot_fleet::presence::Presence;
+use folkmoot_fleet::services::{INSTANCES, instance};
+use folkmoot_fleet::tasks::{self, Tasks};
+use folkmoot_fleet::vms::{self, Vms};
+use folkmoot_fleet::{Host, workers};
+use serde_json::{Map, Value as Json};
+
+use super::{Verdict, wrong};
+use crate::names::node_name;
+
+/// The copy of a client that watches everything, and reads each document that it is told about.
+#[derive(Debug, Default)]
+pub struct WatchedCopy {
+    /// The fields, and the document from which they were read.
+    documents: BTreeMap<Arc<str>, (Map<String, Json>, Document)>,
+    told: BTreeSet<Arc<str>>,
+    /// `None` before the first read.
+    rule_changes: Option<u64>,
+}
+
+impl WatchedCopy {
+    pub fn on_changed(&mut self, names: &[Arc<str>]) {
+        if self.rule_changes.is_some() {
+            self.told.extend(names.iter().cloned());
+        }
+    }
+
+    /// Brings the copy up to date, and compares it. Unless the check is `thorough`, it skips the documents whose cells
+    /// are the same.
+    pub fn check(&mut self, replica: &Replica, thorough: bool) -> Verdict {
+        let (state, rule_changes) = (replica.state(), replica.schemas().rule_changes());
+        let read = |name: &str| Some((replica.view(name)?.fields, state.document(name)?.clone()));
+        // A new schema or policy changes what documents show, and no watch reports that: see `docs/limits.md`.
+        if replica.conflicts().is_behind() {
+            return Ok(());
+        }
+        if self.rule_changes.replace(rule_changes) != Some(rule_changes) {
+            self.told.extend(state.visible("", None).map(|(name, _)| name.clone()));
+        }
+        for name in std::mem::take(&mut self.told) {
+            _ = match read(&name) {
+                Some(read) => self.documents.insert(name, read),
+                None => self.documents.remove(&name),
+            };
+        }
+        for (name, (fields, document)) in &self.documents {
+            let is_same = !thorough && state.document(name).is_some_and(|now| now.is_same(document));
+            if let Some(fresh) = (!is_same).then(|| read(name).map(|it| it.0)).filter(|it| it.as_ref() != Some(fields))
+            {
+                return wrong("views", format!("a watch has left {name} as {fields:?}, but a read gives {fresh:?}"));
+            }
+        }
+        match state.visible("", None).find(|(name, _)| !self.documents.contains_key(*name)) {
+            Some((name, _)) => wrong("views", format!("no watch was told of {name}")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The answers of one node, by their questions. A question that it cannot answer is left out.
+pub type Answers = BTreeMap<String, String>;
+
+pub fn answers<H: Host>(host: &H) -> Answers {
+    let ids = |collection: &str| {
+        Vec::from_iter(
+            host.names(&format!("{collection}/")).into_iter().map(|it| it[collection.len() + 1..].to_owned()),
+        )
+    };
+    let is_known = |lease: &Option<LeaseState>| *lease != Some(LeaseState::Unknown);
+    let mut answers = Answers::new();
+    for vm in ids(vms::COLLECTION).iter().filter_map(|id| Vms::on(host.clone()).get(id).ok()) {
+        answers.insert(format!("the VM {}", vm.id), format!("{:?} on {:?}", vm.power, vm.host));
+        answers
+            .extend(is_known(&vm.lease).then(|| (format!("the lease of the VM {}", vm.id), format!("{:?}", vm.lease))));
+    }
+    for task in ids(tasks::COLLECTION).iter().filter_map(|id| Tasks::on(host.clone()).get(id).ok()) {
+        answers.insert(format!("the task {}", task.id), format!("{} at {:?}", task.state, task.worker));
+        answers.extend(
+            is_known(&task.lease).then(|| (format!("the lease of the task {}", task.id), format!("{:?}", task.lease))),
+        );
+    }
+    host.look(|replica| {
+        for (name, _) in replica.state().visible_in(workers::COLLECTION) {
+            let takes_work = workers::check_takes_work(replica, &name[workers::COLLECTION.len() + 1..]);
+            answers.insert(
+                name.to_string(),
+                format!("alive: {}, {takes_work:?}", Presence::WORKER.is_held(replica, name)),
+            );
+        }
+        for (name, _) in replica.state().visible_in(INSTANCES) {
+            answers.insert(name.to_string(), format!("{:?}", instance::read(replica, name).map(|it| it.status.health)));
+        }
+        // Discovery offers an instance by this.
+        for (node, member) in replica.members().current() {
+            answers.insert(
+                format!("the host {node}"),
+                format!("{}, reached: {}", member.name, replica.membership().is_reached(node)),
+            );
+        }
+    });
+    answers
+}
+
+pub fn check_alike(all: &[(usize, Answers)]) -> Verdict {
+    let mut first = BTreeMap::new();
+    for (host, (question, answer)) in all.iter().flat_map(|(host, answers)| answers.iter().map(move |it| (*host, it))) {
+        let (other, others) = *first.entry(question).or_insert((host, answer));
+        if others != answer {
+            let (host, other) = (node_name(host), node_name(other));
+            return wrong("views", format!("about {question}, {other} says {others}, but {host} says {answer}"));
+        }
+    }
+    Ok(())
+}

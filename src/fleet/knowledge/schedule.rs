@@ -1,0 +1,48 @@
+//! Work that waits for this member's turn. All members see the same work. A later member usually finds it done.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Each member waits this much longer than the one before it.
+pub const TURN_WAIT: Duration = Duration::from_secs(3);
+
+/// Names of statements and documents, each with a time. No name is in it twice, so the data limits its size.
+#[derive(Debug)]
+pub struct Timetable<T> {
+    by_name: BTreeMap<String, T>,
+    by_time: BTreeSet<(T, String)>,
+}
+
+impl<T: Copy + Ord> Timetable<T> {
+    /// If the name already waits, the earlier time applies. Returns false if nothing has changed.
+    pub fn add(&mut self, name: &str, due: T) -> bool {
+        if self.by_name.get(name).is_some_and(|old| *old <= due) {
+            return false;
+        }
+        if let Some(old) = self.by_name.insert(name.to_owned(), due) {
+            self.by_time.remove(&(old, name.to_owned()));
+        }
+        self.by_time.insert((due, name.to_owned()))
+    }
+
+    /// The earliest time.
+    pub fn first(&self) -> Option<T> {
+        self.by_time.first().map(|(due, _)| *due)
+    }
+
+    /// Removes the earliest name, if it is due.
+    pub fn pop(&mut self, now: T) -> Option<String> {
+        if self.first()? > now {
+            return None;
+        }
+        let (_, name) = self.by_time.pop_first()?;
+        self.by_name.remove(&name);
+        Some(name)
+    }
+}
+
+impl<T> Default for Timetable<T> {
+    fn default() -> Self {
+        Self { by_name: BTreeMap::new(), by_time: BTreeSet::new() }
+    }
+}

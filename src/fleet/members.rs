@@ -1,0 +1,45 @@
+//! Evicts a lost member. [`eviction`](folkmoot_core::engine::members::eviction) has the rules.
+
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::members::eviction::{NotAgreed, NotLost};
+use folkmoot_core::engine::members::member::Departure;
+use folkmoot_core::engine::paxos::QuorumRequest;
+
+use crate::deciding::DecideError;
+use crate::host::Host;
+use crate::write::WriteError;
+
+/// The reason why a member was not evicted.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum EvictError {
+    /// The voters were not asked.
+    #[error(transparent)]
+    NotLost(#[from] NotLost),
+    /// The voters did not confirm the eviction.
+    #[error(transparent)]
+    Decide(#[from] DecideError),
+    /// The voters have agreed, but the member's document could not be written.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+/// Asks a quorum to evict a member, and then records its departure. `by` names who asks.
+pub async fn evict<H: Host>(host: &H, member: NodeId, by: &str) -> Result<(), EvictError> {
+    let (request, now) = (host.draw(), host.now());
+    let (address, change) = host.look(|replica| replica.membership().plan_eviction(&member, by, request, now))?;
+    if host.is_stopping() {
+        return Err(DecideError::ShuttingDown.into());
+    }
+    let own = host.clone();
+    // If the client disconnects after the decision, the departure is still written.
+    host.to_end(async move {
+        let outcome = own.ask(address.as_str(), QuorumRequest::Fields(change)).await;
+        own.look(|replica| replica.membership().agreed_to_evict(&outcome)).map_err(|error| match error {
+            NotAgreed::Quorum(error) => DecideError::Quorum(error),
+            NotAgreed::Held { holder, token } => DecideError::Held { address: address.clone(), holder, token },
+        })?;
+        own.edit(&address, Departure::Lost.edits())?;
+        Ok(own.durable().await?)
+    })
+    .await
+}

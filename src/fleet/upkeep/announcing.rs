@@ -1,0 +1,35 @@
+//! Writes this node's member document again when it has become wrong.
+//!
+//! If the node was evicted or has expired, but still runs, it becomes a member again. And a copy of the node's data
+//! directory announces its own addresses under the node's id, which is corrected soon after the copy has stopped.
+
+use std::time::Duration;
+
+use folkmoot_core::engine::Replica;
+
+use super::UpkeepHost;
+use super::waiting::{at_most, tick, until_members};
+
+/// While two copies of a node run, each of them writes at this interval.
+const EVERY: Duration = Duration::from_secs(2);
+
+/// An announcement that has failed is repeated after this time at the latest.
+const AGAIN: Duration = Duration::from_secs(1);
+
+pub(super) async fn announce_again<H: UpkeepHost>(host: H, announce: Box<dyn Fn() + Send + Sync>) {
+    let is_written_off = |replica: &Replica| replica.membership().is_written_off();
+    let has_other_announcer = |replica: &Replica| {
+        let announcer = replica.members().get(&replica.id().node).and_then(|member| member.replica);
+        announcer.is_some_and(|announcer| announcer != replica.id())
+    };
+    loop {
+        until_members(&host, |replica| is_written_off(replica) || has_other_announcer(replica)).await;
+        match host.look(is_written_off) {
+            true => at_most(&host, AGAIN, host.members_changed_since(host.member_changes())).await,
+            false => tick(&host, EVERY).await,
+        }
+        if host.look(|it| is_written_off(it) || has_other_announcer(it) && it.check_unfenced().is_ok()) {
+            announce();
+        }
+    }
+}

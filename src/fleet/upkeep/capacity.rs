@@ -1,0 +1,75 @@
+//! The periodic work on the capacity of all workers: see [`Capacities::maintain`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use folkmoot_core::engine::Replica;
+
+use super::UpkeepHost;
+use super::waiting::{tick, until_documents};
+use crate::capacity::{COLLECTION, Capacities, CapacityError};
+use crate::vms::{self, Vms};
+
+/// A release by another node takes effect within this time.
+const EVERY: Duration = Duration::from_millis(500);
+
+/// The maximum number of workers to handle in one interval. The next interval continues with the next workers. So a
+/// thousand workers take less than ten seconds.
+const WORKERS_AT_ONCE: usize = 64;
+
+/// The pause between two rounds over all workers, while nothing changes and no work waits.
+const IDLE_PAUSE: Duration = Duration::from_secs(60);
+
+pub(super) async fn maintain<H: UpkeepHost>(host: H) {
+    let (capacities, prefixes) =
+        (Capacities::on(host.clone()), [COLLECTION, vms::COLLECTION].map(|it| format!("{it}/")));
+    // The last error for each worker. An error is logged once, not twice a second.
+    let mut logged = BTreeMap::<String, CapacityError>::new();
+    // The start of the last round, and the changes of the members until then. `None` if that round left work undone.
+    let (mut positions, mut complete) = ([0; 2], None::<(H::Time, u64)>);
+    loop {
+        if host.accounts().workers().is_empty() {
+            until_documents(&host, &[COLLECTION]).await;
+        }
+        tick(&host, EVERY).await;
+        let has_changed =
+            positions.iter_mut().zip(&prefixes).any(|(at, prefix)| host.next_changed(at, prefix) != Ok(None));
+        let is_recent =
+            complete.is_some_and(|(at, members)| host.clock() < at + IDLE_PAUSE && members == host.member_changes());
+        if is_recent && !has_changed && !host.accounts().has_work() {
+            continue;
+        }
+        (positions, complete) = ([host.changes(); 2], Some((host.clock(), host.member_changes())));
+        let mut errors = BTreeMap::new();
+        for (name, count) in host.names(&prefixes[0]).into_iter().zip(1..) {
+            let (worker, could_decide) = (&name[prefixes[0].len()..], may_decide(&host));
+            if let Err(error) = maintain_one(&capacities, worker).await {
+                if logged.get(worker) != Some(&error) {
+                    tracing::warn!(worker, %error, "cannot update the capacity of a worker; trying again");
+                }
+                errors.insert(worker.to_owned(), error);
+            }
+            complete = complete.filter(|_| errors.is_empty() && could_decide && may_decide(&host));
+            if count % WORKERS_AT_ONCE == 0 {
+                tick(&host, EVERY).await;
+            }
+        }
+        logged = errors;
+        host.accounts().retain(|worker| !matches!(capacities.read(worker), Err(CapacityError::NoWorker(_))));
+    }
+}
+
+/// Skips a capacity that is gone by now, or that this version cannot read.
+async fn maintain_one<H: UpkeepHost>(capacities: &Capacities<H>, worker: &str) -> Result<(), CapacityError> {
+    let Ok(capacity) = capacities.read(worker) else { return Ok(()) };
+    capacities.maintain(&capacity).await?;
+    Vms::on(capacities.host.clone()).leave_unused_room(&capacity).await
+}
+
+/// False while the periodic work leaves out its decisions.
+fn may_decide<H: UpkeepHost>(host: &H) -> bool {
+    host.look(|replica: &Replica| {
+        let membership = replica.membership();
+        membership.has_quorum() && membership.has_caught_up() && membership.is_up_to_date(host.now())
+    })
+}

@@ -1,0 +1,166 @@
+//! Frees the memory of expired documents, once no renewal can arrive anymore.
+//!
+//! The node counts *rounds*. A round begins with the clean-up clock, whose ops all members have. It ends when every
+//! member has sent its clock, and this node has all ops of these clocks. So whatever a member wrote before it had a mark
+//! has arrived by then. A second round allows for a member whose wall clock is ahead.
+//!
+//! The rounds go on without the members that are *absent*: those that the voters count as away, and those that have
+//! expired and may return. What such a member may still change stays until it is back, or is removed. There is one
+//! exception: the end of a time to live wins against an ephemeral member that has expired.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::time::Duration;
+
+use folkmoot_core::clock::{Clock, HybridTime, NodeId};
+use folkmoot_core::crdt::counter::AbsentMembers;
+use folkmoot_core::document::Document;
+use folkmoot_core::document::expiry::marks;
+use folkmoot_core::engine::{Mutant, Now, Replica};
+
+use super::departed::may_return;
+use super::leftovers::{Rounds, Sweep, pause_ms};
+use super::sweep::{STEP_EVERY, Step, sweep_step, turn};
+use super::waiting::tick;
+use super::{Ages, UpkeepHost};
+
+/// A round takes at least this long. With other members, it takes about 5 s, because they send their clocks at this
+/// interval.
+const ROUND_MIN: Duration = Duration::from_secs(2);
+const ROUNDS_MIN: usize = 2;
+/// Each member waits this many rounds longer than the previous member.
+const ROUNDS_PER_TURN: usize = 4;
+/// No member waits longer than this many rounds.
+const ROUNDS_MAX: usize = 32;
+
+pub(super) async fn clean_up<H: UpkeepHost>(host: H) {
+    let mut cleanup = Cleanup::default();
+    loop {
+        match cleanup.is_sweeping() {
+            true => host.sleep(STEP_EVERY).await,
+            false => tick(&host, ROUND_MIN).await,
+        }
+        cleanup.step(&host, host.now());
+    }
+}
+
+/// The state of the task that frees expired documents and leftovers.
+#[derive(Debug, Default)]
+pub struct Cleanup {
+    /// The time and the clean-up clock at the start of the current round.
+    round: Option<(HybridTime, Clock)>,
+    /// The clean-up clock at the start of each finished round, the newest first.
+    finished: VecDeque<Clock>,
+    /// Set while a sweep is under way.
+    after: Option<String>,
+    absent: Absent,
+    leftovers: Sweep,
+}
+
+#[derive(Debug, Default)]
+struct Absent {
+    /// The members that are away. Each knows no op outside its clock.
+    away: BTreeMap<NodeId, Clock>,
+    /// These, and the expired members that may return.
+    all: BTreeSet<NodeId>,
+    of_counters: AbsentMembers,
+    /// Rises with each change of `all`.
+    changes: u64,
+    /// The counts of the members when `all` was made, and the time at which it must be made again anyway, in ms. An old
+    /// cluster has many expired members, so most steps must not visit them.
+    made_for: ([u64; 3], u64),
+}
+
+impl Absent {
+    /// Returns true if a member is back.
+    fn update(&mut self, replica: &Replica, ages: &Ages, now: Now) -> bool {
+        let (members, membership, away) = (replica.members(), replica.membership(), replica.membership().away());
+        let counts = [members.departure_count(), members.present_len() as u64, members.expired().len() as u64];
+        let is_current = self.made_for.0 == counts && now.mono_ms() < self.made_for.1 && self.away.keys().eq(&away);
+        self.away.retain(|node, _| away.contains(node));
+        // A member whose disk hangs is away, but still gets the writes of others.
+        for node in away {
+            if !self.away.contains_key(&node) || membership.is_reached(&node) {
+                self.away.insert(node, replica.state().clock().clone());
+            }
+        }
+        if is_current {
+            return false;
+        }
+        let is_ignored = replica.config().hooks.planted(Mutant::ExpiredMemberIgnored);
+        let expired = members.expired().filter(|node| may_return(replica, ages, node, now) && !is_ignored);
+        let before = std::mem::replace(&mut self.all, self.away.keys().chain(expired).copied().collect());
+        (self.of_counters, self.made_for) = (self.all.iter().collect(), (counts, now.mono_ms() + pause_ms(replica)));
+        self.changes += u64::from(before != self.all);
+        before.difference(&self.all).any(|node| members.is_present(node))
+    }
+}
+
+impl Cleanup {
+    /// Does the work that is due at `now`.
+    pub fn step<H: UpkeepHost>(&mut self, host: &H, now: Now) {
+        let ages = host.tables().ages();
+        // A member that is back has missed the earlier rounds.
+        if host.look(|replica| self.absent.update(replica, &ages, now)) {
+            (self.round, self.finished) = Default::default();
+        }
+        let has_ended = !self.is_sweeping() && self.finish_round(host);
+        if has_ended || self.after.is_some() {
+            self.free_expired(host);
+        }
+        let old = host.look(|replica| self.old(replica).cloned());
+        let rounds = Rounds { has_ended, old, absent: &self.absent.of_counters, absent_changes: self.absent.changes };
+        self.leftovers.step(host, &rounds, &ages, now);
+    }
+
+    fn is_sweeping(&self) -> bool {
+        self.after.is_some() || self.leftovers.is_under_way()
+    }
+
+    /// The ops that are older than the rounds for which this node waits.
+    fn old(&self, replica: &Replica) -> Option<&Clock> {
+        self.finished.get(ROUNDS_MIN - 1)?;
+        self.finished.get((ROUNDS_MIN + ROUNDS_PER_TURN * turn(replica) as usize).min(ROUNDS_MAX) - 1)
+    }
+
+    fn free_expired<H: UpkeepHost>(&mut self, host: &H) {
+        let select = |replica: &Replica, _| {
+            let Some(old) = self.old(replica) else { return Step::default() };
+            let marked = replica.state().marked_from(self.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
+            Step::over(marked, |_, document: &Document| {
+                marks(document).all(|mark| old.covers(mark.dot)) && !self.may_be_renewed(replica, document)
+            })
+        };
+        self.after = sweep_step(host, select, Replica::clean_up_expired);
+    }
+
+    /// True if a member that is away or has expired may know the document.
+    fn may_be_renewed(&self, replica: &Replica, document: &Document) -> bool {
+        let entries = || document.live_cells().flat_map(|cell| cell.valued());
+        let is_known = self.absent.away.values().any(|clock| entries().any(|entry| clock.covers(entry.dot)))
+            || replica.members().latest_permanent_expiry().is_some_and(|at| entries().any(|entry| entry.at <= at));
+        is_known && !replica.config().hooks.planted(Mutant::RenewalLost)
+    }
+
+    /// Starts the next round if possible. Returns true if a round has ended.
+    fn finish_round<H: UpkeepHost>(&mut self, host: &H) -> bool {
+        let has_marks = host.look(|replica| replica.state().marked_from(Bound::Unbounded).next().is_some());
+        if !has_marks && !self.leftovers.needs_rounds() {
+            (self.round, self.finished) = Default::default();
+            return false;
+        }
+        let waits = |replica: &Replica| {
+            let mut unheard = self.round.iter().flat_map(|(start, _)| replica.unheard(*start));
+            unheard.any(|node| !self.absent.away.contains_key(&node)) || !replica.membership().has_caught_up()
+        };
+        if host.look(waits) {
+            return false;
+        }
+        let next =
+            host.with_replica(|replica, now| (replica.next_stamp(now), replica.membership().cleanup_clock().clone()));
+        let Some((_, clock)) = next.and_then(|next| self.round.replace(next)) else { return false };
+        self.finished.push_front(clock);
+        self.finished.truncate(ROUNDS_MAX);
+        true
+    }
+}

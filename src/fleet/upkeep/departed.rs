@@ -1,0 +1,139 @@
+//! Removes what departed members have left behind: the instances of a member without an heir, and the worker and the
+//! capacity of an ephemeral one.
+//!
+//! An ephemeral host that has only expired may be back in a minute, and is then the same host. So its worker, with its
+//! drain, and its capacity stay hidden for `Limits::forget_ms`, unless a new host needs the name.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::document::{Address, Document};
+use folkmoot_core::engine::members::member::{self, DEPARTURE};
+use folkmoot_core::engine::{Liveness, Mutant, Now, Replica};
+
+use super::sweep::{Step, delete, is_first_voter, sweep};
+use super::waiting::{at_most, until_members};
+use super::{Ages, UpkeepHost};
+use crate::capacity::CapacityError;
+use crate::services::{INSTANCES, instance};
+use crate::{capacity, workers};
+
+/// The pause between two sweeps.
+const AGAIN: Duration = Duration::from_secs(1);
+
+/// While the members stay the same, the node sweeps this often within `Limits::forget_ms`.
+const SWEEPS_PER_FORGETTING: u64 = 24;
+
+pub(super) async fn remove_leftovers<H: UpkeepHost>(host: H) {
+    let counts = |replica: &Replica| {
+        let members = replica.members();
+        (members.departure_count(), members.present_len(), members.expired().len())
+    };
+    let pause = Duration::from_millis(host.look(|replica| replica.config().limits.forget_ms) / SWEEPS_PER_FORGETTING);
+    loop {
+        until_members(&host, |replica| replica.members().departure_count() > 0 && is_first_voter(replica)).await;
+        let before = host.look(counts);
+        let may_decide = |it: &Replica| it.membership().has_quorum() && it.membership().is_up_to_date(host.now());
+        if host.look(may_decide) && sweep_all(&host).await {
+            at_most(&host, pause, until_members(&host, |replica| counts(replica) != before)).await;
+        }
+        host.sleep(AGAIN).await;
+    }
+}
+
+/// Returns true if nothing was left over. Otherwise the next sweep checks that it is gone.
+async fn sweep_all<H: UpkeepHost>(host: &H) -> bool {
+    let ages = host.tables().ages();
+    let is_left_over = |replica: &Replica, name: &str, document: &Document| match name.split_once('/') {
+        Some((INSTANCES, _)) => instance::is_orphaned(replica, document),
+        worker => worker.is_some_and(|(_, worker)| has_ended(replica, &ages, worker, host.now())),
+    };
+    // The voters keep rights and reservations apart from the document. A later host with this name would get them.
+    let capacities = capacity::Capacities::on(host.clone());
+    for name in host.names(&format!("{}/", capacity::COLLECTION)) {
+        let worker = &name[capacity::COLLECTION.len() + 1..];
+        if host.look(|replica| has_ended(replica, &ages, worker, host.now())) && capacities.clear(worker).await.is_err()
+        {
+            return false;
+        }
+    }
+    // The capacity comes before the worker, which tells whose it is.
+    for collection in [INSTANCES, capacity::COLLECTION, workers::COLLECTION] {
+        let is_clean = AtomicBool::new(true);
+        let select = |replica: &Replica, after: Option<&str>, _| {
+            let step = Step::in_collection(replica, collection, after, |name, it| is_left_over(replica, name, it));
+            is_clean.fetch_and(step.selected.is_empty(), Ordering::Relaxed);
+            step
+        };
+        // After an expiry mark, the next host with this name would bring the old fields back.
+        sweep(host, select, delete).await;
+        if !is_clean.into_inner() {
+            return false;
+        }
+    }
+    true
+}
+
+/// True if the worker is the host of an ephemeral member that is gone for good. If a new host has the name, that host
+/// removes the worker. Another member might remove it a moment too late, together with what the new host has written.
+fn has_ended(replica: &Replica, ages: &Ages, worker: &str, now: Now) -> bool {
+    let is_kept =
+        |node| may_return(replica, ages, &node, now) && !replica.config().hooks.planted(Mutant::ReturningHostForgotten);
+    departed_host(replica, worker).is_some_and(|node| !is_kept(node) && !is_in_use(replica, worker))
+}
+
+/// The other, ephemeral member whose host this worker is.
+pub(super) fn ephemeral_host(replica: &Replica, worker: &str) -> Option<NodeId> {
+    workers::node_of(replica, worker).filter(|node| *node != replica.id().node && replica.members().is_ephemeral(node))
+}
+
+fn departed_host(replica: &Replica, worker: &str) -> Option<NodeId> {
+    ephemeral_host(replica, worker).filter(|node| !replica.members().is_present(node))
+}
+
+fn is_in_use(replica: &Replica, name: &str) -> bool {
+    replica.members().current().any(|(_, member)| member.name == name)
+}
+
+/// Removes the worker that an earlier host has left under this node's name.
+pub(super) async fn free_own_name<H: UpkeepHost>(host: H) {
+    let name = host.look(|replica| replica.config().name.clone());
+    loop {
+        until_members(&host, |replica| departed_host(replica, &name).is_some()).await;
+        if let Err(error) = free_name(&host, &name, false).await {
+            tracing::debug!(%error, "cannot remove the worker of an earlier host with this name yet");
+        }
+        host.sleep(AGAIN).await;
+    }
+}
+
+/// Removes the worker and the capacity of an earlier, ephemeral host, if a new host has its name or `is_new` is true.
+/// Call this before a change of the worker or its capacity, which would otherwise be removed with them.
+pub async fn free_name<H: UpkeepHost>(host: &H, worker: &str, is_new: bool) -> Result<(), CapacityError> {
+    let is_due = |replica: &Replica| {
+        // The eviction of a namesake takes a few seconds, and a boot script does not wait for it.
+        let is_lost = |node| replica.config().name == worker && replica.membership().liveness(&node) != Liveness::Alive;
+        ephemeral_host(replica, worker).is_some_and(is_lost)
+            || departed_host(replica, worker).is_some() && (is_new || is_in_use(replica, worker))
+    };
+    if !host.look(is_due) {
+        return Ok(());
+    }
+    let names = [capacity::COLLECTION, workers::COLLECTION].map(|collection| format!("{collection}/{worker}"));
+    if host.look(|replica| replica.state().is_visible(&names[0])) {
+        capacity::Capacities::on(host.clone()).clear(worker).await?;
+    }
+    let select = |replica: &mut Replica, _| {
+        let left = names.iter().filter(|name| replica.state().is_visible(name) && is_due(replica));
+        left.filter_map(|name| Address::parse(name).ok()).collect()
+    };
+    Ok(host.remove_by(select, delete)?)
+}
+
+/// True if the member has expired, and the clean-ups still allow for its return.
+pub(super) fn may_return(replica: &Replica, ages: &Ages, node: &NodeId, now: Now) -> bool {
+    let expired_ms = || ages.of(replica, replica.state().document(&member::name(*node))?, DEPARTURE, now);
+    replica.members().has_expired(node)
+        && (!replica.members().is_ephemeral(node) || expired_ms() < Some(replica.config().limits.forget_ms))
+}

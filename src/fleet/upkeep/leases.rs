@@ -1,0 +1,77 @@
+//! Takes tasks and VMs back from workers whose lease has run out, so that other workers can get them.
+
+use std::time::Duration;
+
+use folkmoot_core::engine::Replica;
+use futures::future::join_all;
+
+use super::UpkeepHost;
+use super::waiting::{has_documents, is_voter, tick, until_voter_with};
+use crate::host::Host;
+use crate::leases::lapsed;
+use crate::tasks::queue_index::QueueIndex;
+use crate::tasks::{COLLECTION, DECIDED_AT_ONCE, Tasks, retention};
+use crate::vms::{self, Vms};
+
+/// Interval at which a voter checks for expired leases.
+const EVERY: Duration = Duration::from_millis(500);
+
+const LEASED: &[&str] = &[COLLECTION, vms::COLLECTION];
+
+/// The maximum number of tasks that a voter requeues or cancels in one round.
+const TIDIED_MAX: usize = 64;
+
+pub(super) async fn tidy<H: UpkeepHost>(host: H) {
+    let (tasks, vms, mut quorum_since) = (Tasks::on(host.clone()), Vms::on(host.clone()), host.clock());
+    loop {
+        tick(&host, EVERY).await;
+        let is_idle = !host.look(is_voter) || !has_documents(&host, LEASED);
+        if is_idle {
+            until_voter_with(&host, LEASED).await;
+        }
+        if is_idle || !host.look(|replica| replica.membership().has_quorum()) {
+            quorum_since = host.clock();
+        }
+        tidy_tasks(&tasks).await;
+        vms.tidy(host.clock() - quorum_since).await;
+    }
+}
+
+/// Requeues a task if this voter saw that its worker's lease ended. Also cancels an unclaimed task if somebody
+/// requested its cancellation.
+async fn tidy_tasks<H: Host>(tasks: &Tasks<H>) {
+    let host = &tasks.host;
+    for id in at_first_voter(tasks, |index, _| index.unwanted().take(TIDIED_MAX).map(str::to_owned).collect()) {
+        if let Err(error) = tasks.discard(&id).await {
+            tracing::debug!(task = id, %error, "not cancelled yet");
+        }
+    }
+    // Each voter does this, because the first one may be off. It is rare.
+    let limit = if host.look(is_voter) { DECIDED_AT_ONCE } else { 0 };
+    let reused: Vec<_> = tasks.with_index(|index| index.with_leftovers().take(limit).map(str::to_owned).collect());
+    // After a failure, the next round tries again.
+    join_all(reused.iter().map(|id| retention::clear_leftovers(tasks, id))).await;
+    let mut lapsed: Vec<_> = lapsed(host, COLLECTION).into_iter().map(|(id, _)| id).collect();
+    // A worker that released the lock no longer has the task, even if the document still names the worker.
+    lapsed.extend(at_first_voter(tasks, |index, replica| {
+        let has_worker = |id: &&str| replica.ballots().is_lock_held(&format!("{COLLECTION}/{id}"));
+        index.held().filter(|id| !has_worker(id)).map(str::to_owned).collect()
+    }));
+    // Somebody may hold a lock with this name without having claimed the task.
+    lapsed.retain(|id| tasks.get(id).is_ok_and(|task| task.state.is_held()));
+    for id in lapsed.into_iter().take(TIDIED_MAX) {
+        match tasks.take_back(&id).await {
+            Ok(task) => tracing::warn!(task = id, state = %task.state, "the lease of the task's worker ran out"),
+            // The worker renewed in time, another voter was faster, or the lock belongs to no task.
+            Err(error) => tracing::debug!(task = id, %error, "left as it is"),
+        }
+    }
+}
+
+/// Runs `select` if this node is the first voter. Other nodes get an empty list, so only one node does the work.
+fn at_first_voter<H: Host>(tasks: &Tasks<H>, select: impl FnOnce(&QueueIndex, &Replica) -> Vec<String>) -> Vec<String> {
+    let is_first = |replica: &Replica| replica.ballots().place(&replica.id().node) == Some(0);
+    tasks.with_index(|index| {
+        tasks.host.look(|replica| if is_first(replica) { select(index, replica) } else { Vec::new() })
+    })
+}

@@ -1,0 +1,28 @@
+//! Removes expired messages. Reads already skip them. Nobody renews a message, so it needs no expiry mark.
+
+use std::time::Duration;
+
+use folkmoot_core::engine::Replica;
+
+use super::UpkeepHost;
+use super::marking::delay_ms;
+use super::sweep::{Step, delete, sweep};
+use super::waiting::{tick, until_documents};
+use crate::messages::{COLLECTION, is_over};
+
+/// The pause between two sweeps of the mailboxes.
+const PAUSE: Duration = Duration::from_secs(2);
+
+pub(super) async fn delete_expired<H: UpkeepHost>(host: H) {
+    loop {
+        until_documents(&host, &[COLLECTION]).await;
+        tick(&host, PAUSE).await;
+        let (ages, delay_ms) = (host.tables().ages(), host.look(|replica| delay_ms(replica, PAUSE)));
+        let select = |replica: &Replica, after: Option<&str>, now| {
+            Step::in_collection(replica, COLLECTION, after, |_, document| {
+                is_over(document, |field| Some(ages.of(replica, document, field, now)?.saturating_sub(delay_ms)))
+            })
+        };
+        sweep(&host, select, delete).await;
+    }
+}

@@ -1,0 +1,186 @@
+//! The background tasks that decide what is deleted, freed, expired or taken over. A node and the simulator both run
+//! [all of them](tasks), so each rule meets the others there before it does on a real host.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `marking` | hides the documents whose time to live has ended, in the collections with `ttl_delete` |
+//! | `cleanup` | frees them once no renewal can arrive anymore |
+//! | `leftovers` | frees the edits that lost against a deletion, and the records of removed increments |
+//! | `messages`, `idempotency`, `finished_tasks` | delete these after their retention |
+//! | `leases`, `capacity` | take back the work and the rights of lost holders |
+//! | `workers` | reports this host, records silences, and removes automatic workers that stay silent |
+//! | `departed` | removes what former members have left behind |
+//! | `disputes` | removes the conflicts, replacements and vectors that knowledge no longer needs |
+//! | `namesakes`, `announcing` | evict a lost member with this node's name; keep this node's own document right |
+//! | `ages`, `sweep`, `waiting` | what the tasks share: the ages of writes, small steps, and ways to sleep |
+
+mod ages;
+mod announcing;
+mod capacity;
+mod cleanup;
+mod departed;
+mod disputes;
+mod finished_tasks;
+pub mod idempotency;
+mod leases;
+mod leftovers;
+pub mod marking;
+mod messages;
+mod namesakes;
+pub mod sweep;
+pub mod waiting;
+pub mod workers;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+pub use ages::Ages;
+pub use cleanup::Cleanup;
+pub use departed::free_name;
+use folkmoot_core::document::{Address, DocumentView};
+use folkmoot_core::engine::write::WriteError as EngineError;
+use folkmoot_core::engine::{Now, Replica};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use crate::cache::Cache;
+use crate::host::{Host, by, locked};
+use crate::presence::Contacts;
+use crate::write::WriteError;
+
+/// What the tasks need from their node, beyond what a workflow needs.
+pub trait UpkeepHost: Host {
+    /// The tables that the tasks share with each other, and with requests.
+    fn tables(&self) -> &Tables;
+
+    /// Rises with each change of a member's document, of a link, of the liveness of a member, or of the voters.
+    fn member_changes(&self) -> u64;
+
+    /// Waits until [`UpkeepHost::member_changes`] differs from `changes`.
+    fn members_changed_since(&self, changes: u64) -> impl Future<Output = ()> + Send;
+
+    /// Waits at most `wait` for changes of the documents that `is_wanted` accepts, after the position `changes`.
+    /// Returns their names, and moves the position. Returns `None` if some changes were dropped.
+    fn changed_among(
+        &self,
+        changes: &mut u64,
+        is_wanted: fn(&str) -> bool,
+        wait: Duration,
+    ) -> impl Future<Output = Option<BTreeSet<Arc<str>>>> + Send {
+        let (until, mut names) = (self.clock() + wait, BTreeSet::<Arc<str>>::new());
+        async move {
+            loop {
+                while let Some(name) = self.next_changed(changes, "").ok()? {
+                    if is_wanted(&name) {
+                        names.insert(name);
+                    }
+                }
+                if !names.is_empty() || by(self, until, self.changed_since(*changes)).await.is_none() {
+                    return Some(names);
+                }
+            }
+        }
+    }
+
+    /// Reads a document that may be large. A node does so without holding up its writers.
+    fn read_view(&self, name: &str) -> Option<DocumentView> {
+        self.look(|replica| replica.view(name))
+    }
+
+    /// False if the node takes no writes at all, not even deletions.
+    fn takes_writes(&self) -> bool;
+
+    /// Changes the replica without writing a document. Returns `None` if the node is broken.
+    fn with_replica<R>(&self, step: impl FnOnce(&mut Replica, Now) -> R) -> Option<R>;
+
+    /// Selects documents, and removes them or some of their cells, in one step. This works on a full disk too.
+    fn remove_by(
+        &self,
+        select: impl FnOnce(&mut Replica, Now) -> Vec<Address>,
+        remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), EngineError>,
+    ) -> Result<(), WriteError>;
+
+    /// What an earlier start has saved. `None` if there is nothing, or if it cannot be read.
+    fn load(&self, note: Note) -> Option<Vec<u8>>;
+
+    /// Replaces a note, and returns the cause of a failure. A node without a data directory saves nothing.
+    fn save(&self, note: Note, bytes: Vec<u8>) -> impl Future<Output = Result<(), String>> + Send;
+}
+
+/// What a task keeps across restarts, outside the replicated data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Note {
+    /// See [`Ages`].
+    Ages,
+    /// The ids of other members that this node has seen alive under its own name.
+    Namesakes,
+}
+
+/// The tables of one process.
+#[derive(Debug, Default)]
+pub struct Tables {
+    /// The last heartbeats of workers and agents.
+    pub contacts: Contacts,
+    ages: Mutex<Arc<Ages>>,
+}
+
+impl Tables {
+    /// The ages as of their last note.
+    pub fn ages(&self) -> Arc<Ages> {
+        locked(&self.ages).clone()
+    }
+}
+
+/// The parts and the settings of a node that the tasks work on.
+pub struct Parts<H> {
+    /// The node's cache.
+    pub cache: Cache<H>,
+    /// The time for which an idempotency key is remembered.
+    pub key_age: Duration,
+    /// Writes the node's own member document, unless the node is leaving.
+    pub announce: Box<dyn Fn() + Send + Sync>,
+}
+
+impl<H> std::fmt::Debug for Parts<H> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Parts").field("key_age", &self.key_age).finish_non_exhaustive()
+    }
+}
+
+/// All tasks, with their names. They never end. Drop them when the node stops: that is safe at any point, as a crash is.
+pub fn tasks<H: UpkeepHost>(host: &H, parts: Parts<H>) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
+    let host = || host.clone();
+    vec![
+        ("ages", ages::keep_notes(host()).boxed()),
+        ("expiry", marking::mark_expired(host()).boxed()),
+        ("cleanup", cleanup::clean_up(host()).boxed()),
+        ("messages", messages::delete_expired(host()).boxed()),
+        ("idempotency", idempotency::delete_expired(host(), parts.key_age).boxed()),
+        ("retention", finished_tasks::delete_finished_tasks(host()).boxed()),
+        ("cache", sweep_cache(parts.cache).boxed()),
+        ("leases", leases::tidy(host()).boxed()),
+        ("capacity", capacity::maintain(host()).boxed()),
+        ("presence", workers::record_silences(host()).boxed()),
+        ("workers", workers::remove_silent_workers(host()).boxed()),
+        ("departed", departed::remove_leftovers(host()).boxed()),
+        ("disputes", disputes::remove_needless(host()).boxed()),
+        ("name", departed::free_own_name(host()).boxed()),
+        ("namesakes", namesakes::replace_namesakes(host()).boxed()),
+        ("announcement", announcing::announce_again(host(), parts.announce).boxed()),
+    ]
+}
+
+/// An expired entry is never returned, so this task only decides when its memory is freed.
+async fn sweep_cache<H: UpkeepHost>(cache: Cache<H>) {
+    const EVERY: Duration = Duration::from_secs(2);
+    let host = &cache.host;
+    loop {
+        waiting::tick(host, EVERY).await;
+        // Finding the turn visits the members. Only copies need it.
+        let turn = if waiting::has_documents(host, &[crate::cache::COLLECTION]) { host.look(sweep::turn) } else { 0 };
+        if let Err(error) = cache.remove_expired(2 * EVERY * turn as u32) {
+            tracing::debug!(%error, "expired copies of the cache stay for now");
+        }
+    }
+}
