@@ -7,6 +7,7 @@ use folkmoot_core::document::{Address, Write};
 use folkmoot_core::engine::Input;
 use folkmoot_core::engine::members::eviction::NotLost;
 use folkmoot_fleet::members::{EvictError, evict};
+use folkmoot_fleet::tasks::Task;
 use folkmoot_fleet::{Host, workers};
 
 use super::driver::Driver;
@@ -152,7 +153,13 @@ impl Driver {
             let is_automatic = name.starts_with("workers/auto-");
             let stays = leftovers::is_kept(name) || name.starts_with("members/") || name.starts_with("replicas/");
             let is_of_host = name.strip_prefix("workers/").is_some_and(|id| workers::node_of(replica, id).is_some());
-            !stays && !is_automatic && !is_of_host && !LEFT_TO_UPKEEP.contains(&collection_of(name))
+            // A retry can arrive after the last check of the tasks.
+            let task = name
+                .strip_prefix("tasks/")
+                .zip(replica.view(name))
+                .map(|(id, it)| Task::of(id, &it.fields, Vec::new()));
+            task.is_some_and(|task| !task.state.is_finished())
+                || !stays && !is_automatic && !is_of_host && !LEFT_TO_UPKEEP.contains(&collection_of(name))
         };
         let names = replica.state().visible("", None).filter(|(name, _)| is_of_workload(name));
         let deletions = Vec::from_iter(names.filter_map(|(name, _)| Some((Address::parse(name).ok()?, Write::Delete))));

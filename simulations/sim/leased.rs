@@ -9,7 +9,6 @@ use folkmoot_core::engine::Liveness;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper, LockError};
-
 use folkmoot_fleet::vms::{COLLECTION, VmError, Vms};
 
 use super::flows::SimHost;
@@ -121,7 +120,7 @@ async fn supervise(host: SimHost, vm: usize, other: usize) {
         return;
     };
     let mut own = vms.get(&id).ok().and_then(|vm| vm.running_under.get(&worker).copied());
-    let mut was_alive = false;
+    let (mut was_alive, mut has_lost) = (false, false);
     loop {
         let is_alive = host.look(|replica| replica.membership().liveness(&node) != Liveness::Down);
         was_alive |= is_alive;
@@ -131,11 +130,13 @@ async fn supervise(host: SimHost, vm: usize, other: usize) {
             Some(token) => match vms.renew(&id, token).await {
                 Err(VmError::Lock(LockError::NotHolder { .. })) => {
                     _ = vms.stop(&id, &worker, token).await;
+                    has_lost = true;
                     own.take().and(None)
                 }
                 renewed => renewed.ok(),
             },
-            None if was_alive && !is_alive => {
+            // If the standby was cut off too, the voters have taken the VM back, and nobody else runs it.
+            None if was_alive && !is_alive || has_lost && vms.get(&id).is_ok_and(|vm| vm.host.is_none()) => {
                 let run = vms.run(&id, &worker, LEASE, 2 * LEASE).await.ok();
                 run.map(|run| run.grant).inspect(|_| host.reached(Probe::VmTakenOver))
             }

@@ -42,7 +42,7 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
         ("queues in its index", Tasks::on(host.clone()).with_index(|index| index.depths().count())),
         ("accounts of capacity", host.accounts().workers().len()),
         ("contacts of other workers", host.tables().contacts.count().saturating_sub(1)),
-        ("entries in its cache", cache.statistics().entries as usize),
+        ("entries in its cache", cache.statistics().entries),
     ];
     host.look(|replica| {
         let (state, ballots) = (replica.state(), replica.ballots());
