@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_core::clock::NodeId;
+use folkmoot_core::clock::{HybridTime, NodeId};
 use folkmoot_core::crdt::cell::is_removed_shares;
 use folkmoot_core::document::collections::{IDEMPOTENCY, MAILBOXES};
+use folkmoot_core::document::view::EXISTENCE_KEY;
 use folkmoot_core::document::{Address, Document, Edit, Write, leftovers};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::Host;
@@ -49,6 +50,10 @@ pub struct Retention {
     passed_over: BTreeMap<String, BTreeSet<NodeId>>,
     /// The documents from which a clean-up has rightly taken writes that the reference model still counts.
     with_lost_writes: BTreeSet<String>,
+    /// The stamps of the creations that each host has renewed, by the name of the session.
+    renewed: BTreeMap<(String, usize), BTreeSet<HybridTime>>,
+    /// The stamps of the creations that a client has replaced, because its node showed the session as expired.
+    replaced: BTreeSet<HybridTime>,
     /// The hosts that an operator has undrained.
     undrained: BTreeSet<usize>,
     /// What each process has seen of its own worker: whether it had a capacity, and whether it was drained.
@@ -95,6 +100,15 @@ impl Retention {
             return transaction.writes.extend(write.map(|(address, edits)| (address, Write::Upsert(edits))));
         }
         let id = if self.rng.happens(0.7) { home } else { self.rng.index(2 * world.hosts.len()) };
+        let name = format!("{SESSIONS}/{id}");
+        if let Some(state) = world.hosts[home].replica().map(Replica::state) {
+            let creations = state.document(&name).and_then(|document| document.cell(EXISTENCE_KEY));
+            let stamps = creations.into_iter().flat_map(|cell| cell.valued()).map(|entry| entry.at);
+            match state.is_visible(&name) {
+                true => self.renewed.entry((name, home)).or_default().extend(stamps),
+                false => self.replaced.extend(stamps),
+            }
+        }
         let beat = Write::Upsert(vec![Edit::Set { field: BEAT.into(), value: world.now_us.into() }]);
         transaction.writes.extend(Address::new(SESSIONS, &id.to_string()).map(|address| (address, beat)));
     }
@@ -185,7 +199,8 @@ impl Retention {
         self.passed_over.get(document).is_some_and(|nodes| nodes.contains(node))
     }
 
-    /// Nobody deletes a session. So a heartbeat without its document has come after the clean-up, and is lost.
+    /// A heartbeat without its document has come after the clean-up, and is lost. That is right only if a client has
+    /// begun a new session under the name, which deletes the old one.
     fn check_renewals(&self, world: &World, host: usize, name: &str) -> Verdict {
         let Some(process) = world.hosts[host].process.as_ref().filter(|it| !it.shadow.is_blind()) else {
             return Ok(());
@@ -195,7 +210,9 @@ impl Retention {
         let mut writers = lost.filter_map(|entry| world.host_of(&state.replica_table().id(entry.dot.slot()).node));
         // A disk that was set back can show a session again that its node had seen expire.
         let is_owed = |writer: &usize| {
-            !self.was_passed_over(name, &world.hosts[*writer].node) && world.hosts[*writer].disk.epoch == 0
+            let (at, renewed) = (&world.hosts[*writer], self.renewed.get(&(name.to_owned(), *writer)));
+            let was_replaced = renewed.and_then(BTreeSet::last).is_some_and(|it| self.replaced.contains(it));
+            !was_replaced && !self.was_passed_over(name, &at.node) && at.disk.epoch == 0
         };
         match writers.find(is_owed) {
             Some(writer) => wrong("retention", format!("{name} is gone, although {} renewed it", node_name(writer))),
