@@ -273,6 +273,9 @@ impl Driver {
             Durability::Local => Awaited::Here,
             Durability::Replicas(_) => Awaited::Members,
         };
+        if let Some(process) = &self.world.hosts[home].process {
+            self.programs.retention.tallies.before_writes(&transaction.writes, &process.replica, &process.shadow);
+        }
         let mut written = None;
         self.locally(home, documents, |replica, now| written = Some(replica.write(&transaction.writes, awaited, now)));
         let world = &mut self.world;
@@ -297,6 +300,7 @@ impl Driver {
         let verdict = self.sessions.by_client[client].wrote(dot, &process.replica, &process.shadow);
         world.record_verdict(home, verdict);
         let Some(process) = &mut world.hosts[home].process else { return true };
+        self.programs.retention.on_written(home, &transaction.writes, dot, &process.replica);
         for (document, by) in &transaction.increments {
             self.sessions.increments.incremented(document, dot, *by);
         }

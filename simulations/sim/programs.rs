@@ -17,7 +17,6 @@ use super::instances::Instances;
 use super::leased::Leased;
 use super::locks::Locks;
 use super::oracle::Verdict;
-use super::oracle::counter::check_tally;
 use super::placements::Placements;
 use super::probe::Probe;
 use super::quorum_requests::{FlowQuestion, Question};
@@ -77,8 +76,6 @@ impl Programs {
 
     /// Checks the documents that have changed at a host.
     pub fn on_changed(&mut self, world: &mut World, host: usize, names: &[Arc<str>]) {
-        let tallies = |replica| names.iter().try_for_each(|name| check_tally(replica, name));
-        world.record_verdict(host, world.hosts[host].replica().map_or(Ok(()), tallies));
         Placements::on_changed(world, host, names);
         self.evictions.on_changed(world, host, names);
         self.retention.on_changed(world, host, names);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use folkmoot_core::clock::{HybridTime, NodeId};
 use folkmoot_core::crdt::cell::is_removed_shares;
 use folkmoot_core::document::collections::{IDEMPOTENCY, MAILBOXES};
+use folkmoot_core::document::expiry::is_expired;
 use folkmoot_core::document::view::EXISTENCE_KEY;
 use folkmoot_core::document::{Address, Document, Edit, Write, leftovers};
 use folkmoot_core::engine::Replica;
@@ -25,8 +26,10 @@ use serde_json::{Value as Json, json};
 use super::driver::Driver;
 use super::fault::FaultKind;
 use super::flows::SimHost;
+use super::host::Process;
 use super::names::node_name;
-use super::oracle::ledger::Copies;
+use super::oracle::counter::Tallies;
+use super::oracle::ledger::{Copies, GlobalDot};
 use super::oracle::{Verdict, wrong};
 use super::probe::Probe;
 use super::rng::Rng;
@@ -50,14 +53,23 @@ pub struct Retention {
     passed_over: BTreeMap<String, BTreeSet<NodeId>>,
     /// The documents from which a clean-up has rightly taken writes that the reference model still counts.
     with_lost_writes: BTreeSet<String>,
-    /// The stamps of the creations that each host has renewed, by the name of the session.
-    renewed: BTreeMap<(String, usize), BTreeSet<HybridTime>>,
+    pub tallies: Tallies,
+    /// The renewals of each session, the oldest first.
+    renewals: BTreeMap<String, Vec<Renewal>>,
     /// The stamps of the creations that a client has replaced, because its node showed the session as expired.
     replaced: BTreeSet<HybridTime>,
     /// The hosts that an operator has undrained.
     undrained: BTreeSet<usize>,
     /// What each process has seen of its own worker: whether it had a capacity, and whether it was drained.
     own_workers: BTreeMap<(usize, u64), (bool, bool)>,
+}
+
+#[derive(Debug)]
+struct Renewal {
+    host: usize,
+    dot: GlobalDot,
+    /// The stamp of the creation that it has renewed.
+    creation: HybridTime,
 }
 
 impl Machine for SimHost {
@@ -101,16 +113,20 @@ impl Retention {
         }
         let id = if self.rng.happens(0.7) { home } else { self.rng.index(2 * world.hosts.len()) };
         let name = format!("{SESSIONS}/{id}");
-        if let Some(state) = world.hosts[home].replica().map(Replica::state) {
-            let creations = state.document(&name).and_then(|document| document.cell(EXISTENCE_KEY));
-            let stamps = creations.into_iter().flat_map(|cell| cell.valued()).map(|entry| entry.at);
-            match state.is_visible(&name) {
-                true => self.renewed.entry((name, home)).or_default().extend(stamps),
-                false => self.replaced.extend(stamps),
-            }
-        }
+        let state = world.hosts[home].replica().map(Replica::state).filter(|state| !state.is_visible(&name));
+        self.replaced.extend(state.and_then(|state| state.document(&name)).into_iter().flat_map(creations));
         let beat = Write::Upsert(vec![Edit::Set { field: BEAT.into(), value: world.now_us.into() }]);
         transaction.writes.extend(Address::new(SESSIONS, &id.to_string()).map(|address| (address, beat)));
+    }
+
+    /// A client has made these writes. `dot` is their last op.
+    pub(super) fn on_written(&mut self, host: usize, writes: &[(Address, Write)], dot: GlobalDot, replica: &Replica) {
+        self.tallies.on_written(writes, dot);
+        for (address, _) in writes.iter().filter(|(address, _)| address.collection() == SESSIONS) {
+            let renewed = replica.state().document(address.as_str()).into_iter().flat_map(creations);
+            let renewals = renewed.map(|creation| Renewal { host, dot, creation });
+            self.renewals.entry(address.to_string()).or_default().extend(renewals);
+        }
     }
 
     pub(super) fn use_key(&mut self, world: &World, home: usize, transaction: &mut Transaction) {
@@ -149,7 +165,7 @@ impl Retention {
 
     /// Checks what a task of the upkeep has removed. `before` has the documents as they were.
     pub(super) fn on_removed(&mut self, world: &mut World, host: usize, task: &str, before: &Copies) {
-        let Some(replica) = world.hosts[host].replica() else { return };
+        let Some(Process { replica, shadow, .. }) = &world.hosts[host].process else { return };
         let (mut probes, mut verdict) = (Vec::new(), Ok(()));
         for (name, document) in before {
             let collection = name.split('/').next().unwrap_or_default();
@@ -157,12 +173,18 @@ impl Retention {
             let has_records = document.live_cells().any(|cell| is_removed_shares(cell.key));
             let has_leftovers = |document: &Document| leftovers::of(document).next().is_some();
             let lost_edits = has_leftovers(document) && !replica.state().document(name).is_some_and(has_leftovers);
+            if lost_edits {
+                self.tallies.on_reset(name, shadow);
+            }
             if lost_edits || !passed_over.is_empty() {
                 self.with_lost_writes.insert(name.clone());
             }
             self.passed_over.entry(name.clone()).or_default().extend(passed_over);
             verdict = verdict.and_then(|()| match task {
                 "expiry" if collection == SESSIONS => check_age(world, host, name, document, BEAT, TTL_MS),
+                "cleanup" if collection == SESSIONS && is_expired(document) => {
+                    self.check_freed(world, host, name, document)
+                }
                 "idempotency" => check_key(world, host, name, document),
                 _ => Ok(()),
             });
@@ -189,7 +211,10 @@ impl Retention {
                 Some((workers::COLLECTION, id)) if id == world.hosts[host].name => {
                     self.check_own_worker(world, host, name)
                 }
-                _ => continue,
+                _ => match &world.hosts[host].process {
+                    Some(process) => self.tallies.check(name, &process.replica, &process.shadow),
+                    None => continue,
+                },
             };
             world.record_verdict(host, verdict);
         }
@@ -197,6 +222,26 @@ impl Retention {
 
     fn was_passed_over(&self, document: &str, node: &NodeId) -> bool {
         self.passed_over.get(document).is_some_and(|nodes| nodes.contains(node))
+    }
+
+    /// False if the clean-up need not allow for this host. A disk that was set back can show a session again that its
+    /// node had seen expire.
+    fn is_awaited(&self, world: &World, session: &str, host: usize) -> bool {
+        let at = &world.hosts[host];
+        !self.was_passed_over(session, &at.node) && at.disk.epoch == 0
+    }
+
+    /// A node frees a session only if no member has a renewal that is still to come.
+    fn check_freed(&self, world: &World, host: usize, name: &str, session: &Document) -> Verdict {
+        let has = |host: usize, dot| world.hosts[host].process.as_ref().is_some_and(|it| it.shadow.covers(dot));
+        let is_to_come = |it: &&Renewal| {
+            let is_of_session = creations(session).any(|creation| creation == it.creation);
+            is_of_session && has(it.host, it.dot) && !has(host, it.dot) && self.is_awaited(world, name, it.host)
+        };
+        match self.renewals.get(name).into_iter().flatten().find(is_to_come) {
+            Some(it) => wrong("retention", format!("{name} is freed, although {} has renewed it", node_name(it.host))),
+            None => Ok(()),
+        }
     }
 
     /// A heartbeat without its document has come after the clean-up, and is lost. That is right only if a client has
@@ -208,11 +253,10 @@ impl Retention {
         let state = process.replica.state();
         let lost = state.document(name).into_iter().flat_map(leftovers::of).flat_map(|cell| cell.valued());
         let mut writers = lost.filter_map(|entry| world.host_of(&state.replica_table().id(entry.dot.slot()).node));
-        // A disk that was set back can show a session again that its node had seen expire.
         let is_owed = |writer: &usize| {
-            let (at, renewed) = (&world.hosts[*writer], self.renewed.get(&(name.to_owned(), *writer)));
-            let was_replaced = renewed.and_then(BTreeSet::last).is_some_and(|it| self.replaced.contains(it));
-            !was_replaced && !self.was_passed_over(name, &at.node) && at.disk.epoch == 0
+            let renewals = self.renewals.get(name).into_iter().flatten();
+            let last = renewals.filter(|it| it.host == *writer).rfind(|it| process.shadow.covers(it.dot));
+            !last.is_some_and(|it| self.replaced.contains(&it.creation)) && self.is_awaited(world, name, *writer)
         };
         match writers.find(is_owed) {
             Some(writer) => wrong("retention", format!("{name} is gone, although {} renewed it", node_name(writer))),
@@ -246,6 +290,11 @@ impl Driver {
             write.into_iter().for_each(|write| self.write(host, &[write]));
         }
     }
+}
+
+/// The stamps of a document's creations. Concurrent creations merge, so it can have several.
+fn creations(document: &Document) -> impl Iterator<Item = HybridTime> {
+    document.cell(EXISTENCE_KEY).into_iter().flat_map(|cell| cell.valued()).map(|entry| entry.at)
 }
 
 /// The worker of `host`, as the node at `home` knows it.

@@ -347,6 +347,8 @@ fn the_whole_node_finds_faults_where_features_meet() {
     let (scenario, bugs) = (
         scenario("whole-node"),
         [
+            (Mutant::ExpiredMemberIgnored, "counter"),
+            (Mutant::RenewalLost, "retention"),
             (Mutant::ReturningHostForgotten, "retention"),
             (Mutant::LeaseGuessed, "views"),
             (Mutant::ManualMovesAfterCrash, "vms"),

@@ -2,19 +2,57 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::Replica;
 
 use super::ledger::GlobalDot;
 use super::state::Shadow;
 use super::{Verdict, wrong};
 
-/// Nobody subtracts from a tally. So whichever resets and deletions meet, its count is never negative.
-pub fn check_tally(replica: &Replica, name: &str) -> Verdict {
-    let view = name.starts_with("things/tally-").then(|| replica.view(name)).flatten();
-    match view.and_then(|view| view.fields.get("count")?.as_i64()).filter(|count| *count < 0) {
-        Some(count) => wrong("counter", format!("{name} shows {count}, although nobody has subtracted from it")),
-        None => Ok(()),
+/// The increments of the tallies that no reset and no deletion has seen. Nobody subtracts from a tally, so whichever
+/// resets and deletions meet, a node shows at least the sum of those that it has.
+#[derive(Debug, Default)]
+pub struct Tallies(BTreeMap<String, Vec<(GlobalDot, i64)>>);
+
+impl Tallies {
+    /// Call this before a node makes these writes. An increment of a missing document removes what was left of it.
+    pub fn before_writes(&mut self, writes: &[(Address, Write)], replica: &Replica, shadow: &Shadow) {
+        for (address, write) in writes {
+            if increment(write).is_none() || !replica.state().is_visible(address.as_str()) {
+                self.on_reset(address.as_str(), shadow);
+            }
+        }
     }
+
+    /// In a longer transaction, a later write could remove the increment again.
+    pub fn on_written(&mut self, writes: &[(Address, Write)], dot: GlobalDot) {
+        if let [(address, write)] = writes
+            && address.as_str().starts_with("things/tally-")
+        {
+            self.0.entry(address.to_string()).or_default().extend(increment(write).map(|by| (dot, by)));
+        }
+    }
+
+    pub fn on_reset(&mut self, name: &str, shadow: &Shadow) {
+        self.0.get_mut(name).into_iter().for_each(|unseen| unseen.retain(|(dot, _)| !shadow.covers(*dot)));
+    }
+
+    pub fn check(&self, name: &str, replica: &Replica, shadow: &Shadow) -> Verdict {
+        let Some(unseen) = self.0.get(name).filter(|_| !shadow.is_blind()) else { return Ok(()) };
+        let least: i64 = unseen.iter().filter(|(dot, _)| shadow.covers(*dot)).map(|(_, by)| by).sum();
+        match replica.view(name).and_then(|view| view.fields.get("count")?.as_i64()).filter(|count| *count < least) {
+            Some(count) => {
+                wrong("counter", format!("{name} shows {count}, but no reset has seen increments of {least}"))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+fn increment(write: &Write) -> Option<i64> {
+    let Write::Upsert(edits) = write else { return None };
+    let [Edit::Incr { by, .. }] = edits[..] else { return None };
+    Some(by)
 }
 
 /// The increments of the counters that nobody deletes.
