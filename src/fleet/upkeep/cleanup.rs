@@ -2,7 +2,8 @@
 //!
 //! The node counts *rounds*. A round begins with the clean-up clock, whose ops all members have. It ends when every
 //! member has sent its clock, and this node has all ops of these clocks. So whatever a member wrote before it had a mark
-//! has arrived by then. A second round allows for a member whose wall clock is ahead.
+//! has arrived by then. A second round allows for a member whose wall clock is ahead. A round does not wait for those
+//! who join after its start, because in a fleet whose hosts come and go, there is always one that has just ended.
 //!
 //! The rounds go on without the members that are *absent*: those that the voters count as away, and those that have
 //! expired and may return. What such a member may still change stays until it is back, or is removed. There is one
@@ -47,14 +48,35 @@ pub(super) async fn clean_up<H: UpkeepHost>(host: H) {
 /// The state of the task that frees expired documents and leftovers.
 #[derive(Debug, Default)]
 pub struct Cleanup {
-    /// The time and the clean-up clock at the start of the current round.
-    round: Option<(HybridTime, Clock)>,
+    round: Option<Round>,
     /// The clean-up clock at the start of each finished round, the newest first.
     finished: VecDeque<Clock>,
     /// Set while a sweep is under way.
     after: Option<String>,
     absent: Absent,
     leftovers: Sweep,
+}
+
+/// The time, the clean-up clock and the members at the start of a round.
+#[derive(Debug)]
+struct Round {
+    start: HybridTime,
+    clock: Clock,
+    members: BTreeSet<NodeId>,
+}
+
+impl Round {
+    fn begin(replica: &mut Replica, now: Now) -> Self {
+        let (clock, members) = (replica.membership().cleanup_clock().clone(), replica.members().present().collect());
+        Self { start: replica.next_stamp(now), clock, members }
+    }
+
+    /// The members that have neither answered nor left. One that the clean-up clock had skipped must also catch up.
+    fn awaited(&self, replica: &Replica) -> impl Iterator<Item = NodeId> {
+        let lacks = |node: &NodeId| replica.peers().get(node).is_some_and(|it| !it.durable.covers_all(&self.clock));
+        let behind = replica.peers().neighbours().filter(lacks);
+        replica.unheard(self.start).chain(behind).filter(|node| self.members.contains(node))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -150,16 +172,16 @@ impl Cleanup {
             return false;
         }
         let waits = |replica: &Replica| {
-            let mut unheard = self.round.iter().flat_map(|(start, _)| replica.unheard(*start));
-            unheard.any(|node| !self.absent.away.contains_key(&node)) || !replica.membership().has_caught_up()
+            let mut awaited = self.round.iter().flat_map(|round| round.awaited(replica));
+            awaited.any(|node| !self.absent.away.contains_key(&node)) || !replica.membership().has_caught_up()
         };
         if host.look(waits) {
             return false;
         }
-        let next =
-            host.with_replica(|replica, now| (replica.next_stamp(now), replica.membership().cleanup_clock().clone()));
-        let Some((_, clock)) = next.and_then(|next| self.round.replace(next)) else { return false };
-        self.finished.push_front(clock);
+        let Some(round) = host.with_replica(Round::begin).and_then(|next| self.round.replace(next)) else {
+            return false;
+        };
+        self.finished.push_front(round.clock);
         self.finished.truncate(ROUNDS_MAX);
         true
     }

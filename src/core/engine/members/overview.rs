@@ -7,7 +7,9 @@
 //!
 //! - The *stable clock* covers the ops on the disk of every member. It stops while one member is off.
 //! - The *clean-up clock* skips the members that are *away*: those that have lacked ops for
-//!   [`Limits::away_ms`](crate::engine::Limits::away_ms).
+//!   [`Limits::away_ms`](crate::engine::Limits::away_ms). It also skips an ephemeral member that was lost before it
+//!   reported any op of this process. Such a member would hold the clock at zero, and the next one often comes before it
+//!   expires.
 //!
 //! Neither clock may decide what a reader sees.
 
@@ -130,7 +132,12 @@ impl Membership {
     /// Computes both clocks again.
     pub fn update_clocks(&mut self, cx: &Context<'_>) {
         self.update_away(cx);
-        let skipped = self.view(cx).away();
+        let is_lost_at_once = |node: &NodeId| match cx.peers.get(node) {
+            Some(peer) => peer.link.is_none() && peer.durable.get(cx.own.slot) == 0,
+            None => self.unreachable.contains(node),
+        };
+        let mut skipped = self.view(cx).away();
+        skipped.extend(self.members.present().filter(is_lost_at_once).filter(|node| self.members.is_ephemeral(node)));
         self.overviews.own.cleanup = self.view(cx).common_clock(&skipped, |overview| &overview.cleanup);
         self.overviews.own.stable = self.view(cx).stable();
     }
