@@ -261,6 +261,11 @@ impl LocalWrites {
         self.state_bytes_max = state_bytes_max;
     }
 
+    /// The size by which local writes may still grow the state.
+    pub fn room_bytes(&self, state: &State) -> usize {
+        self.state_bytes_max.saturating_sub(state.bytes())
+    }
+
     pub fn snapshot<'a>(
         &self,
         addresses: impl Iterator<Item = &'a Address>,
@@ -340,7 +345,7 @@ impl LocalWrites {
             }
         }
         inheritance.take_over_shares(&mut planned, cx)?;
-        growth::check(&planned, cx.state, self.state_bytes_max)?;
+        growth::check(&planned, cx.state, self.room_bytes(cx.state))?;
         self.commit(&planned, awaited, cx)
     }
 

@@ -11,6 +11,11 @@ const FLOOR_LAG_REPLICAS: usize = 1_024;
 /// To drop the tombstones of a document takes as long as to visit this many documents.
 const DOCUMENT_COST: usize = 16;
 
+/// Tombstones wait for absent members only while this many times their size is free in the memory budget.
+const ROOM_PER_BYTE: usize = 4;
+/// Below one tombstone in this many entries, an early clean-up frees too little to be worth a comparison of the states.
+const ENTRIES_PER_TOMBSTONE: usize = 32;
+
 /// Raises the floor in slices, because a clean-up can affect a million documents.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Collector {
@@ -21,8 +26,9 @@ pub(in crate::engine) struct Collector {
 impl Collector {
     /// Starts to drop the tombstones that the clean-up clock covers. If there are too many, the collection floor rises
     /// without waiting for any member. Rule R3 makes both safe: a member below the floor compares its state.
-    pub fn start(&mut self, durable: &Clock, cx: &mut DataContext<'_>) {
-        if let Some(floor) = next_floor(durable, cx) {
+    /// `room_bytes` is the size by which the state may still grow.
+    pub fn start(&mut self, durable: &Clock, room_bytes: usize, cx: &mut DataContext<'_>) {
+        if let Some(floor) = next_floor(durable, room_bytes, cx) {
             self.raise_to(&floor, cx);
         }
     }
@@ -47,7 +53,7 @@ impl Collector {
 }
 
 /// `None` if the floor stays.
-fn next_floor(durable: &Clock, cx: &mut DataContext<'_>) -> Option<Clock> {
+fn next_floor(durable: &Clock, room_bytes: usize, cx: &mut DataContext<'_>) -> Option<Clock> {
     let overview = cx.membership.overview();
     let (tombstones, state) = (cx.state.counts().tombstones, &mut *cx.state);
     state.plant_forgotten_replica(&overview.stable, cx.own.slot);
@@ -58,7 +64,7 @@ fn next_floor(durable: &Clock, cx: &mut DataContext<'_>) -> Option<Clock> {
     if state.plant_early_pruning(durable) {
         return None;
     }
-    let forced = tombstones > cx.config.limits.removal_records;
+    let forced = tombstones > cx.config.limits.removal_records || crowd_out_data(state, room_bytes);
     let floor = if forced { durable } else { &overview.cleanup };
     if state.floor().covers_all(floor) {
         return None;
@@ -66,4 +72,37 @@ fn next_floor(durable: &Clock, cx: &mut DataContext<'_>) -> Option<Clock> {
     cx.out.statistics.floors_raised += 1;
     cx.out.statistics.floors_forced += u64::from(forced);
     Some(floor.clone())
+}
+
+/// True if the tombstones take memory that new documents need. That of a small value is almost as large as the value, so
+/// a deletion alone frees little.
+fn crowd_out_data(state: &State, room_bytes: usize) -> bool {
+    let (entries, tombstones) = (state.counts().entries.max(1), state.counts().tombstones);
+    tombstones * ENTRIES_PER_TOMBSTONE >= entries && state.bytes() / entries * tombstones > room_bytes / ROOM_PER_BYTE
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::document::Write;
+    use crate::engine::test_cluster::TestCluster;
+
+    #[test]
+    fn at_the_memory_budget_deletions_make_room_although_a_member_is_off() {
+        let mut world = TestCluster::new(3);
+        (0..400).for_each(|n| world.put(0, &format!("old/{n}"), json!({ "a": 1, "b": 2 })));
+        world.settle();
+        world.partition(&[2], &[0, 1]);
+        let full = world.replica(0).state().bytes();
+        world.nodes[0].replica.limit_growth(full);
+        (0..200).for_each(|n| world.write(0, &format!("old/{n}"), Write::Delete));
+        world.run(12_000);
+        let held = |node| world.replica(node).state().collection("old").count();
+        assert_eq!([held(0), held(1)], [200, 400], "a node with room keeps its tombstones");
+        (0..150).for_each(|n| world.put(0, &format!("new/{n}"), json!({ "a": 1, "b": 2 })));
+        world.heal();
+        world.run(12_000);
+        assert_eq!(["old", "new"].map(|name| world.replica(2).state().visible_in(name).count()), [200, 150]);
+    }
 }

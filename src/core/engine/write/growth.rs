@@ -11,14 +11,9 @@ use crate::engine::state::State;
 /// A smaller value counts as this size. So a full node still takes the next value of a number or of a short status.
 const VALUE_BYTES_MIN: usize = 32;
 
-/// Fails if the ops would grow the state beyond this [size](State::bytes).
-pub(super) fn check(
-    planned: &[(&Address, PlannedOp)],
-    state: &State,
-    state_bytes_max: usize,
-) -> Result<(), WriteError> {
+/// Fails if the ops would grow the state by more than `room` [bytes](State::bytes).
+pub(super) fn check(planned: &[(&Address, PlannedOp)], state: &State, room: usize) -> Result<(), WriteError> {
     let added = |(_, op): &(&Address, PlannedOp)| op.value.as_ref().map_or(0, |value| size(&op.key, value));
-    let room = state_bytes_max.saturating_sub(state.bytes());
     if planned.iter().map(added).sum::<usize>() <= room {
         return Ok(());
     }
