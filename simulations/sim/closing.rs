@@ -30,8 +30,17 @@ const CLEAN_US: u64 = 180_000_000;
 const REPLICAS_MAX: usize = 10_000;
 
 /// The workload does not delete from these collections, because the upkeep must.
-const LEFT_TO_UPKEEP: [&str; 7] =
-    [SESSIONS, "idempotency", "mailboxes", "cache", "tasks", "disputes", "observation_vectors"];
+const LEFT_TO_UPKEEP: [&str; 9] = [
+    SESSIONS,
+    "idempotency",
+    "mailboxes",
+    "cache",
+    "tasks",
+    "disputes",
+    "observation_vectors",
+    "partitions",
+    "conflicts",
+];
 
 impl World {
     /// False for the scenario of a user's program, and for one that measures a large or old cluster.

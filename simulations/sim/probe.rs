@@ -187,6 +187,7 @@ probes! {
     TaskDeleted, "a finished task is deleted after its retention";
     SilentWorkerRemoved, "an automatic worker is removed after a long silence";
     DepartedRemoved, "what a former member has left behind is removed";
+    RecordDeleted, "a partition report or the note of a conflict is deleted after its retention";
     KnowledgeChanged, "a client changes a statement, or a decision about two";
     DisputeDeleted, "a needless conflict between two statements is deleted";
     ReplacementWithdrawn, "a replacement is deleted after its decision was taken back";

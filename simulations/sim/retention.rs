@@ -12,7 +12,7 @@ use folkmoot_core::document::collections::{IDEMPOTENCY, MAILBOXES};
 use folkmoot_core::document::expiry::is_expired;
 use folkmoot_core::document::view::EXISTENCE_KEY;
 use folkmoot_core::document::{Address, Document, Edit, Write, leftovers};
-use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::{Replica, partition};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::cache::{Cache, CacheMemory};
 use folkmoot_fleet::tasks::{QUEUE_DEFAULT, RetentionChange, retention};
@@ -185,6 +185,17 @@ impl Retention {
                 "cleanup" if collection == SESSIONS && is_expired(document) => {
                     self.check_freed(world, host, name, document)
                 }
+                "records" if collection == partition::COLLECTION => {
+                    // The replica may record an arrival up to 100 ms too early.
+                    check_age(
+                        world,
+                        host,
+                        name,
+                        document,
+                        partition::FIELD,
+                        world.limits.departed_ms.saturating_sub(100),
+                    )
+                }
                 "idempotency" => check_key(world, host, name, document),
                 _ => Ok(()),
             });
@@ -195,6 +206,7 @@ impl Retention {
                 ("cleanup", _) => Probe::ExpiredFreed,
                 (_, IDEMPOTENCY) => Probe::KeyForgotten,
                 (_, MAILBOXES) => Probe::MessageExpired,
+                ("records", _) => Probe::RecordDeleted,
                 ("workers", _) => Probe::SilentWorkerRemoved,
                 _ => Probe::DepartedRemoved,
             });

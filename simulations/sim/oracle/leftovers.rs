@@ -3,12 +3,13 @@
 
 use std::ops::Bound;
 
+use folkmoot_core::document::Document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::paxos::request::GUARD;
 use folkmoot_fleet::cache::Cache;
 use folkmoot_fleet::tasks::Tasks;
-use folkmoot_fleet::upkeep::UpkeepHost;
+use folkmoot_fleet::upkeep::{UpkeepHost, records};
 use folkmoot_fleet::{messages, workers};
 
 use super::{Verdict, wrong};
@@ -19,8 +20,8 @@ const BYTES_PER_START: usize = 2 << 10;
 /// The schemas are the starting size. The other collections have bounds of their own, whatever the age of the cluster.
 const BOUNDED: [&str; 3] = ["schemas", "invalidations", "repeats"];
 
-/// These grow with each partition and each decided conflict: see `docs/limits.md`.
-const UNBOUNDED: [&str; 2] = ["partitions", "conflicts"];
+/// The manual promises that partition reports and notes about conflicts are gone after this time.
+const YEAR_MS: u64 = 365 * 86_400_000;
 
 /// True for the documents that stay, and count towards [`BYTES_PER_START`].
 pub fn is_about_member(replica: &Replica, name: &str) -> bool {
@@ -33,7 +34,7 @@ pub fn is_about_member(replica: &Replica, name: &str) -> bool {
 
 pub fn is_kept(name: &str) -> bool {
     let is_counter = name.strip_prefix(messages::COLLECTION).is_some_and(|id| id == format!("/{}", messages::COUNTER));
-    is_counter || BOUNDED.iter().chain(&UNBOUNDED).any(|kept| *kept == collection_of(name))
+    is_counter || BOUNDED.contains(&collection_of(name))
 }
 
 pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict {
@@ -46,7 +47,14 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
     ];
     host.look(|replica| {
         let (state, ballots) = (replica.state(), replica.ballots());
-        let documents = || state.names_from(Bound::Unbounded).filter(|(name, _)| !is_kept(name));
+        // To the nodes, the time that the run skips can look like a partition.
+        let is_new_record = |name: &str, document: &Document| {
+            let mut entries = document.live_cells().flat_map(|cell| cell.valued());
+            records::COLLECTIONS.contains(&collection_of(name))
+                && entries.any(|it| it.at.ms() + YEAR_MS > host.now().wall_ms)
+        };
+        let documents =
+            || state.names_from(Bound::Unbounded).filter(|(name, it)| !is_kept(name) && !is_new_record(name, it));
         if let Some((name, document)) = documents().find(|(name, _)| !is_about_member(replica, name)) {
             let (values, visible) = (document.live_cells().count(), state.is_visible(name));
             return wrong("leftovers", format!("{name} stays, with {values} values (visible: {visible})"));

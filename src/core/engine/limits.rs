@@ -102,8 +102,8 @@ pub struct Limits {
     /// The time for which an edit that has lost against a deletion is kept, in ms. The default is a week, so that a
     /// person can see its conflict.
     pub leftovers_ms: u64,
-    /// The time for which the document of a departed member stays whole, and a silent automatic worker stays drained, in
-    /// ms. The default is 30 days, which outlasts a long repair.
+    /// The time for which the document of a departed member stays whole, a silent automatic worker stays drained, and a
+    /// partition report is kept, in ms. The default is 30 days, which outlasts a long repair.
     pub departed_ms: u64,
     /// A new link sends a clock with up to this many rows whole, at about 50 bytes for each row. For a larger clock, it
     /// first spends one and a half round trips to find the rows that the peer knows.

@@ -17,8 +17,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::marking::expiring_collections;
 use super::sweep::held_ms;
-use super::waiting::at_most;
-use super::{Note, UpkeepHost};
+use super::waiting::{at_most, is_voter};
+use super::{Note, UpkeepHost, records};
 use crate::host::{either, locked};
 use crate::{messages, tasks};
 
@@ -47,7 +47,9 @@ pub(super) async fn keep_notes<H: UpkeepHost>(host: H) {
     let (started, mut ages) = (host.clock(), Ages::decode(host.load(Note::Ages), host.now()));
     let are_needed = |replica: &Replica| {
         let state = replica.state();
-        [messages::COLLECTION, tasks::COLLECTION].iter().any(|it| state.visible_in(it).next().is_some())
+        let has_any = |collections: [&str; 2]| collections.iter().any(|it| state.visible_in(it).next().is_some());
+        has_any([messages::COLLECTION, tasks::COLLECTION])
+            || is_voter(replica) && has_any(records::COLLECTIONS)
             || state.leftovers_from(Bound::Unbounded).next().is_some()
             || replica.members().latest_expiry().is_some()
             || expiring_collections(replica).next().is_some()

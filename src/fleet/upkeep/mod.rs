@@ -6,7 +6,7 @@
 //! | `marking` | hides the documents whose time to live has ended, in the collections with `ttl_delete` |
 //! | `cleanup` | frees them once no renewal can arrive anymore |
 //! | `leftovers` | frees the edits that lost against a deletion, and the records of removed increments |
-//! | `messages`, `idempotency`, `finished_tasks` | delete these after their retention |
+//! | `messages`, `idempotency`, `finished_tasks`, `records` | delete these after their retention |
 //! | `leases`, `capacity` | take back the work and the rights of lost holders |
 //! | `workers` | reports this host, records silences, and removes automatic workers that stay silent |
 //! | `departed` | removes what former members have left behind |
@@ -27,6 +27,7 @@ mod leftovers;
 pub mod marking;
 mod messages;
 mod namesakes;
+pub mod records;
 pub mod sweep;
 pub mod waiting;
 pub mod workers;
@@ -158,6 +159,7 @@ pub fn tasks<H: UpkeepHost>(host: &H, parts: Parts<H>) -> Vec<(&'static str, Box
         ("messages", messages::delete_expired(host()).boxed()),
         ("idempotency", idempotency::delete_expired(host(), parts.key_age).boxed()),
         ("retention", finished_tasks::delete_finished_tasks(host()).boxed()),
+        ("records", records::delete_old(host()).boxed()),
         ("cache", sweep_cache(parts.cache).boxed()),
         ("leases", leases::tidy(host()).boxed()),
         ("capacity", capacity::maintain(host()).boxed()),

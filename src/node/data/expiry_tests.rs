@@ -10,7 +10,7 @@ use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
 use folkmoot_fleet::upkeep::marking::next_expired;
-use folkmoot_fleet::upkeep::{Ages, Cleanup};
+use folkmoot_fleet::upkeep::{Ages, Cleanup, records};
 
 use crate::{Builder, DocumentWrite, Moment, Node, WriteBody};
 
@@ -410,4 +410,23 @@ async fn the_copies_of_removed_shares_wait_for_an_absent_member_and_are_freed_si
     for node in [oak, elm] {
         node.shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reports_stay_for_a_month_and_notes_for_a_year_or_while_their_conflict_is_listed() {
+    let [oak, elm] = delete_beside_an_edit(listening("oak"), listening("elm")).await;
+    heal([&oak, &elm]).await;
+    let listed = format!("conflicts/{}", oak.data().inner.replica.read().conflicts().of("c/a")[0].id);
+    let names = ["partitions/1-a", "conflicts/ended", &listed];
+    for name in names {
+        put(&oak, name, json!({ "observed": {}, "status": "reopened" })).await;
+    }
+    let are_old = |replica: &Replica, wall_days: u64, days: u64| {
+        let now = later(&oak, wall_days * 24 * HOUR_MS, days * 24 * HOUR_MS);
+        names.map(|name| records::is_old(replica, &Ages::default(), name, replica.state().document(name).unwrap(), now))
+    };
+    wait(&oak, |replica| are_old(replica, 0, 365) == [true, true, false]).await;
+    assert_eq!(are_old(&oak.data().inner.replica.read(), 0, 31), [true, false, false]);
+    assert_eq!(are_old(&oak.data().inner.replica.read(), 999, 29), [false; 3], "the wall clock does not count");
+    tokio::join!(oak.shutdown(), elm.shutdown());
 }
