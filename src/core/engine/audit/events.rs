@@ -11,7 +11,7 @@
 //! | a note in `conflicts/<id>` says that a conflict waited too long | `escalated`, with the node that wrote the note |
 //! | a decision changes the value that a resolver chose | `overruled` |
 //! | a change of `policies/…` or `schemas/…` | `policy_changed` |
-//! | a change of `members/…` | `member_changed`: joined, left, evicted, back |
+//! | a change of `members/…` | `member_changed`: joined, left, expired, evicted, back. Grouped if ephemeral members cause many |
 //! | a change of `tokens/…` | `token_changed`: created, revoked, edited, deleted |
 //! | an incident, or a store that was rebuilt | `damage` |
 
@@ -202,9 +202,14 @@ impl Audit {
             (None, _, true) => "joined",
             (Some(_), false, true) => "back",
             (_, true, false) if by == Some(*node) => "left",
+            (_, true, false) if after.is_some_and(Member::has_expired) => "expired",
             (_, true, false) => "evicted",
             _ => return,
         };
+        let routine = after.filter(|member| member.expiry.is_ephemeral);
+        if routine.is_some_and(|member| self.turnover.groups(change, &member.name, cx.now.mono_ms())) {
+            return;
+        }
         let called = after.or(before).map(|member| member.name.clone());
         let mut entry = self.entry(Kind::MemberChanged, cx.now).document(name);
         entry.actor = by.map_or(entry.actor, |node| node.to_string());
@@ -229,7 +234,11 @@ impl Audit {
         self.record(entry.detail(detail), cx);
     }
 
-    pub(super) fn close_flood(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn close_groups(&mut self, cx: &mut Context<'_>) {
+        if let Some(detail) = self.turnover.close(cx.now.mono_ms()) {
+            let entry = self.entry(Kind::MemberChanged, cx.now);
+            self.record_quietly(entry.detail(detail), cx);
+        }
         while let Some((kind, detail)) = self.flood.close(cx.now.mono_ms()) {
             let entry = self.entry(kind, cx.now);
             self.record(entry.detail(detail), cx);

@@ -15,6 +15,7 @@ use super::recorded_conflicts::{self, RecordedConflicts};
 use super::rows::Rows;
 use super::signed_heads::{self, SignedHeads};
 use super::tokens::RecordedTokens;
+use super::turnover::Turnover;
 use crate::engine::conflicts::Documents;
 use crate::engine::disk::salvage::Loss;
 use crate::engine::keys::Keys;
@@ -51,6 +52,7 @@ pub struct Audit {
     pub(super) recorded_conflicts: RecordedConflicts,
     pub(super) tokens: RecordedTokens,
     pub(super) flood: Flood,
+    pub(super) turnover: Turnover,
     pub(super) counts: Counts,
     /// False until startup is complete. Events during startup are not recorded, because they are already in the store.
     pub(super) awake: bool,
@@ -128,6 +130,7 @@ impl Audit {
             signed_heads,
             tokens: RecordedTokens::new(),
             flood: Flood::default(),
+            turnover: Turnover::default(),
             counts: Counts::default(),
             awake: false,
             recalled: false,
@@ -275,7 +278,7 @@ impl Audit {
     pub(in crate::engine) fn on_tick(&mut self, cx: &mut Context<'_>) {
         self.record_incidents(cx);
         self.recall_within(cx);
-        self.close_flood(cx);
+        self.close_groups(cx);
         self.retain_if_old(cx);
     }
 

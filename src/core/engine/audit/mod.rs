@@ -5,7 +5,7 @@
 //! | [`log`], [`rows`] | hold the chain in memory, and buffer changes for the disk |
 //! | [`look`] | reads, exports and verifies chains |
 //! | [`retain`] | removes the oldest records |
-//! | [`flood`] | groups records of conflicts if there are many |
+//! | [`flood`], [`turnover`] | group the records of conflicts and of ephemeral members if there are many |
 //! | [`signed_heads`] | stores the signed chain heads of all members |
 //! | [`imported_chains`] | stores imported chains of other nodes |
 //! | [`events`], [`decisions`], [`tokens`] | turn events into records |
@@ -31,6 +31,7 @@ mod retain;
 mod rows;
 pub(crate) mod signed_heads;
 mod tokens;
+mod turnover;
 
 #[cfg(test)]
 mod restart_tests;

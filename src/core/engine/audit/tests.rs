@@ -2,6 +2,7 @@
 
 use serde_json::{Value as Json, json};
 
+use crate::clock::NodeId;
 use crate::document::{Edit, Write};
 use crate::engine::fixture::Fixture;
 use crate::engine::replica::lend;
@@ -288,4 +289,20 @@ fn a_tick_looks_for_old_records_once_a_minute_and_a_quiet_node_has_no_output() {
     }
     assert!((2..=3).contains(&looks.len()), "three minutes: {looks:?}");
     assert_eq!((node.out.drain().count(), audit.rows.take().len()), (0, 0));
+}
+
+#[test]
+fn many_ephemeral_members_share_a_record_but_a_permanent_one_has_its_own() {
+    let mut world = TestCluster::new(1);
+    let count = |world: &TestCluster| world.replica(0).audit().records().len();
+    let before = count(&world);
+    for n in 0..=300 {
+        let member = json!({ "name": format!("host-{n}"), "status": "joined", "ephemeral": n < 300 });
+        world.put(0, &format!("members/{}", NodeId(blake3::hash(format!("{n}").as_bytes()).into())), member);
+    }
+    assert_eq!(count(&world) - before, 256 + 1);
+    world.pass(3_600_000);
+    let mut rows = world.replica(0).audit().records().values().map(|row| Record::decode(row).unwrap());
+    let shared = rows.find(|record| record.detail["change"] == "turnover").unwrap();
+    assert_eq!((&shared.detail["counts"], &shared.detail["names"][0]), (&json!({ "joined": 44 }), &json!("host-256")));
 }

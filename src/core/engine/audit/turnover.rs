@@ -1,0 +1,70 @@
+//! Keeps the joins and ends of ephemeral members from pushing other records out of the audit.
+//!
+//! With 500 replacements a day, a record for each would fill the audit in two months. So after a burst, the changes of
+//! an hour share one record. Together with one single record an hour, that makes 17,520 a year, a quarter of the audit.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value as Json, json};
+
+const HOUR_MS: u64 = 3_600_000;
+/// After a quiet time, this many changes get their own records.
+const BURST: u64 = 256;
+/// A shared record names this many of the members that have joined, which keeps a year of them at about 10 MB.
+const NAMED_MAX: usize = 32;
+
+#[derive(Debug, Default)]
+pub struct Turnover {
+    /// Each single record moves this time an hour ahead, in ms.
+    spent_until_ms: u64,
+    group: Option<Group>,
+}
+
+#[derive(Debug, Default)]
+struct Group {
+    since_ms: u64,
+    counts: BTreeMap<&'static str, u64>,
+    names: Vec<String>,
+}
+
+impl Turnover {
+    /// Adds a change to the shared record. Returns false if the change gets its own record instead.
+    pub fn groups(&mut self, change: &'static str, name: &str, mono_ms: u64) -> bool {
+        let spent_until_ms = self.spent_until_ms.max(mono_ms) + HOUR_MS;
+        if spent_until_ms <= mono_ms + BURST * HOUR_MS {
+            self.spent_until_ms = spent_until_ms;
+            return false;
+        }
+        let group = self.group.get_or_insert_with(|| Group { since_ms: mono_ms, ..Group::default() });
+        *group.counts.entry(change).or_default() += 1;
+        group.names.extend((change == "joined" && group.names.len() < NAMED_MAX).then(|| name.to_owned()));
+        true
+    }
+
+    /// The detail of the shared record, once its hour is over.
+    pub fn close(&mut self, mono_ms: u64) -> Option<Json> {
+        let group = self.group.take_if(|group| mono_ms >= group.since_ms + HOUR_MS)?;
+        Some(json!({ "change": "turnover", "counts": group.counts, "names": group.names }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::log::{BYTES_MAX, RECORDS_MAX};
+    use super::*;
+
+    #[test]
+    fn a_year_with_500_replacements_a_day_is_counted_and_leaves_room_in_the_audit() {
+        let (mut turnover, mut single, mut shared) = (Turnover::default(), 0, Vec::new());
+        for n in 0..365_000 {
+            let (change, mono_ms) = (["joined", "expired"][n as usize % 2], n * 86_400);
+            single += u64::from(!turnover.groups(change, "ip-10-120-33-147", mono_ms));
+            shared.extend(turnover.close(mono_ms));
+        }
+        shared.extend(turnover.close(u64::MAX));
+        let counts = shared.iter().flat_map(|it| it["counts"].as_object().unwrap().values());
+        assert_eq!(single + counts.map(|count| count.as_u64().unwrap()).sum::<u64>(), 365_000);
+        assert!(single as usize + shared.len() < RECORDS_MAX / 3);
+        assert!(shared.iter().map(|it| it.to_string().len()).sum::<usize>() < BYTES_MAX / 3);
+    }
+}
