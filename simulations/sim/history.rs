@@ -44,7 +44,7 @@ impl World {
             .into_iter()
             .for_each(|(name, _)| disk.history.delete(*name));
         let archive = Archive::open(disk.history.clone()).ok()?;
-        disk.log_records().for_each(|record| archive_record(&archive, &record));
+        disk.log_records().for_each(|record| _ = archive_record(&archive, &record));
         self.due_at(host, self.now_us + rng.below(TICK_US), Due::History);
         let (exchange, upkeep) = (Exchange::new(PATIENCE_MS, rng.bits()), Upkeep::new(retention, PATIENCE_MS));
         Some(History { archive, exchange, upkeep, rng })
@@ -54,7 +54,7 @@ impl World {
     pub(super) fn archive_write(&self, host: usize, write: &DiskWrite, is_durable: bool) {
         let Some(process) = &self.hosts[host].process else { return };
         match (&process.history, write, is_durable) {
-            (Some(history), DiskWrite::Append(append), true) => archive_record(&history.archive, &append.record),
+            (Some(history), DiskWrite::Append(append), true) => _ = archive_record(&history.archive, &append.record),
             (Some(history), DiskWrite::Flush(flush), false) => {
                 archive_record(&history.archive, &flush.record);
                 history.archive.save(&process.replica.schemas().omitted_fields()).expect("files in memory do not fail");

@@ -50,13 +50,16 @@ struct Summary {
     down: BTreeMap<NodeId, HybridTime>,
 }
 
-/// Passes the batches of a committed record to the archive.
-pub fn archive_record(archive: &Archive, record: &[u8]) {
-    for change in Change::read_all(record) {
-        if let Ok(Change::Batch { replica, batch, .. }) = change {
+/// Passes the batches of a committed record to the archive. Returns true if a catch-up in it has left a gap.
+pub fn archive_record(archive: &Archive, record: &[u8]) -> bool {
+    let mut has_gap = false;
+    for change in Change::read_all(record).flatten() {
+        has_gap |= matches!(change, Change::Joined { .. });
+        if let Change::Batch { replica, batch, .. } = change {
             archive.add_batch(replica, batch.first, batch.last(), batch.ops);
         }
     }
+    has_gap
 }
 
 impl ClockReports {

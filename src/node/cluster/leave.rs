@@ -19,6 +19,9 @@ use crate::runtime::names::names_of;
 const HANDOVER_MAX: Duration = Duration::from_secs(10);
 /// A node that leaves waits up to this long until a member has saved all its writes.
 const CONFIRM_MAX: Duration = Duration::from_secs(5);
+/// It then waits up to this long until one of [`HISTORY_HEIRS`] members has them in its history too.
+const HISTORY_MAX: Duration = Duration::from_secs(3);
+const HISTORY_HEIRS: usize = 3;
 
 impl Members {
     /// See [`Cluster::leave`].
@@ -80,8 +83,22 @@ async fn stop_when_confirmed(inner: &Runtime) -> Result<(), ClusterError> {
         inner.leave_calls.fetch_sub(1, Ordering::SeqCst);
         return Err(ClusterError::Unconfirmed);
     }
+    hand_over_history(inner).await;
     inner.stopping.send_replace(true);
     Ok(())
+}
+
+/// The data is safe by now, so a member that keeps no history must not hold the node back.
+async fn hand_over_history(inner: &Runtime) {
+    let linked = {
+        let replica = inner.replica.read();
+        let heirs = heirs(&replica);
+        Vec::from_iter(replica.peers().neighbours().filter(|id| heirs.contains(id)).take(HISTORY_HEIRS))
+    };
+    if !linked.is_empty() && tokio::time::timeout(HISTORY_MAX, inner.effects.history.hand_over(&linked)).await.is_err()
+    {
+        tracing::warn!("the cluster has all writes of this node, but its history may lack some of them");
+    }
 }
 
 /// The members that may confirm the last writes. An ephemeral one may end together with this node, so it does only if

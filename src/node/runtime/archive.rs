@@ -28,6 +28,8 @@ const IDLE_TICK: Duration = Duration::from_secs(5);
 const IDLE_AFTER: Duration = Duration::from_secs(15);
 /// A tick deletes the history up to one base. While space is short, the next one follows sooner.
 const SHRINKING_TICK: Duration = Duration::from_millis(50);
+/// A node that leaves asks at this interval whether a peer has its ops.
+const HANDOVER_EVERY: Duration = Duration::from_millis(50);
 /// The time limit for a reply of a peer, and for missing ops to arrive.
 const PATIENCE_MS: u64 = 10_000;
 /// Above this limit, messages from peers are dropped. The peers ask again.
@@ -45,6 +47,10 @@ pub(crate) enum Request {
     /// Fetch missing ops now. The sender is dropped when the peers have nothing more.
     Fetch(oneshot::Sender<()>),
     Query(Selection, HybridTime, oneshot::Sender<Result<Box<View>, ArchiveError>>),
+    /// A catch-up has left a gap. The writer of its ops may be gone in a second.
+    Gap,
+    /// See [`Exchange::hand_over`].
+    HandOver(Vec<NodeId>, oneshot::Sender<bool>),
     Stop,
 }
 
@@ -101,6 +107,18 @@ impl Archiver {
         self.health.lock().unsaved = error.map(|error| (Instant::now() + Duration::from_millis(PATIENCE_MS), error));
     }
 
+    /// Waits until one of these peers has this node's ops in its history.
+    pub async fn hand_over(&self, heirs: &[NodeId]) {
+        loop {
+            let (answer, answered) = oneshot::channel();
+            _ = self.requests.try_send(Request::HandOver(heirs.to_vec(), answer));
+            if answered.await == Ok(true) {
+                return;
+            }
+            tokio::time::sleep(HANDOVER_EVERY).await;
+        }
+    }
+
     /// A high estimate of the size of one write. A merge can rewrite all files, and a save can wait for a merge.
     pub fn write_bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed) + NEW_BYTES
@@ -145,7 +163,7 @@ impl Archiver {
         for first in log.files().unwrap_or_default() {
             let file = log.read(first).unwrap_or_default();
             let records = Contents::read_with(first, &file, log.cipher()).records;
-            records.iter().for_each(|record| archive_record(&self.archive, record));
+            records.iter().for_each(|record| _ = archive_record(&self.archive, record));
         }
     }
 }
@@ -170,8 +188,12 @@ impl HistoryThread {
                 Ok(Request::Query(selection, from, answer)) => {
                     queries.extend(exchange.query(selection, from).then_some(answer))
                 }
+                Ok(Request::HandOver(heirs, answer)) => {
+                    let own = node.replica.read().id().node;
+                    _ = answer.send(exchange.hand_over(archive, own, &heirs, &now));
+                }
                 Ok(Request::Stop) => return,
-                Err(_) => {}
+                Ok(Request::Gap) | Err(_) => {}
             }
             exchange.tick(archive, &now);
             for output in exchange.take_outputs() {

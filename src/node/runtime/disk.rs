@@ -136,13 +136,17 @@ impl DiskThreads {
         let (node, locked) = (inner.clone(), dir.clone());
         let log_thread = supervisor.spawn_thread("log", Ends::WithNode, move || {
             for job in self.appends {
+                let mut has_gap = false;
                 job.run(&node, |append| {
                     if let Some(log) = &mut log {
                         node.watchdog.watch(Operation::Commit, append.bytes(), || log.append(append))?;
                     }
-                    archive_record(&node.effects.history.archive, &append.record);
+                    has_gap = archive_record(&node.effects.history.archive, &append.record);
                     Ok(())
                 });
+                if has_gap {
+                    _ = node.effects.history.requests.try_send(Request::Gap);
+                }
             }
             drop((log, locked));
         })?;

@@ -4,6 +4,9 @@
 //! catalog. It fetches the missing ops that the peer has. If the peer has only a base that covers them, the node
 //! fetches this base. A node without history fetches the segments for each query.
 //!
+//! Ops that reached all peers by a catch-up are only in their writer's archive. So a node that leaves waits until a peer
+//! has fetched them: see [`Exchange::hand_over`].
+//!
 //! A node has one request at a time, and gets the reply in parts.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -156,6 +159,8 @@ pub struct Exchange {
     /// The best reply to the current query so far: its history reaches furthest back.
     best: Option<Box<View>>,
     replies: BTreeMap<NodeId, Reply>,
+    /// The id of the requests of a handover, and the ops that no peer has confirmed yet.
+    handover: Option<(u64, Ranges)>,
     outputs: Vec<Output>,
 }
 
@@ -186,6 +191,21 @@ impl Exchange {
     /// Ends a long pause between rounds. Call this if a reader finds the history incomplete.
     pub fn hurry(&mut self) {
         self.doublings = 0;
+    }
+
+    /// Asks these peers which ops of the node `own` they have, which also wakes them to fetch the rest. Repeat the call
+    /// until it returns true.
+    pub fn hand_over(&mut self, archive: &Archive, own: NodeId, heirs: &[NodeId], now: &Surroundings) -> bool {
+        let of_own = || {
+            let kept = archive.outline(now.live.clone()).kept;
+            Vec::from_iter(kept.spans().iter().copied().filter(|span| span.replica.node == own)).into()
+        };
+        // The other requests count upwards.
+        let (id, ops) = self.handover.get_or_insert_with(|| (self.id.wrapping_sub(1 << 32), of_own())).clone();
+        for heir in heirs.iter().filter(|_| !ops.is_empty()) {
+            self.send(*heir, id, &Message::Ask(Request::Catalog(ops.clone())));
+        }
+        ops.is_empty()
     }
 
     /// Handles the timeouts and the work that is due.
@@ -276,6 +296,13 @@ impl Exchange {
     /// Ignores a message that is invalid or no longer expected.
     pub fn handle(&mut self, archive: &Archive, peer: NodeId, message: &[u8], now: &Surroundings) {
         let Ok((id, message)) = decode::<(u64, Message)>(message) else { return };
+        if let (Some((_, ops)), Message::Part(_, _, catalog)) =
+            (self.handover.as_mut().filter(|it| it.0 == id), &message)
+        {
+            let (kept, bases): (Ranges, Vec<Summary>) = decode(catalog).unwrap_or_default();
+            *ops = bases.iter().fold(ops.without(&kept), |rest, base| rest.without(&base.covered));
+            return;
+        }
         let deadline_ms = now.mono_ms + self.patience_ms;
         match message {
             Message::Ask(request) => {

@@ -422,3 +422,22 @@ fn frequent_gaps_do_not_multiply_a_large_base() {
     host.tick(300_000);
     assert_eq!((host.view().bases.len(), read(&host.view(), 300_001)), (2, Some(1)));
 }
+
+#[test]
+fn a_handover_ends_when_the_heir_has_fetched_the_ops() {
+    let [leaver, mut heir] = [3, 3].map(|ops| Host::new(Retention::default(), ops));
+    heir.lose_files();
+    let (own, now, mut exchange) = (leaver.live.replica_table.id(WRITER).node, leaver.now(0), Exchange::new(100, 0));
+    let mut is_done = || {
+        exchange.hand_over(&leaver.archive, own, &[own], &now);
+        let Some(Output::Send { message, .. }) = exchange.take_outputs().pop() else { panic!("no request") };
+        let mut server = Exchange::new(100, 0);
+        server.handle(&heir.archive, own, &message, &heir.now(0));
+        let Some(Output::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
+        exchange.handle(&leaver.archive, own, &message, &now);
+        exchange.hand_over(&leaver.archive, own, &[], &now)
+    };
+    assert!(!is_done());
+    heir.talk(Exchange::new(100, 0), std::slice::from_ref(&leaver));
+    assert!(is_done());
+}
