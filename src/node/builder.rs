@@ -49,7 +49,8 @@ pub struct Builder {
     data_dir: Option<PathBuf>,
     store: StoreKind,
     encryption_key: Option<Cipher>,
-    history: Option<Retention>,
+    history: Retention,
+    keeps_history: Option<bool>,
     /// [`Builder::start`] fills in the keys and the addresses to join.
     network: net::Config,
     join: Vec<Result<Join, String>>,
@@ -63,7 +64,7 @@ pub struct Builder {
     pub(crate) vote: bool,
     max_clock_skew_ms: u64,
     replace_voters_after: Duration,
-    is_ephemeral: bool,
+    ephemeral: Option<bool>,
     expire_after: Option<Duration>,
     checkpoints: Schedule,
     key_retention: KeyRetention,
@@ -88,7 +89,8 @@ impl Node {
             data_dir: None,
             store: StoreKind::Sled,
             encryption_key: None,
-            history: Some(Retention::default()),
+            history: Retention::default(),
+            keeps_history: None,
             network: net::Config {
                 listen: Vec::new(),
                 kademlia: true,
@@ -106,7 +108,7 @@ impl Node {
             vote: true,
             max_clock_skew_ms: 500,
             replace_voters_after: Duration::from_secs(120),
-            is_ephemeral: false,
+            ephemeral: None,
             expire_after: None,
             checkpoints: Schedule::default(),
             key_retention: KeyRetention::default(),
@@ -164,9 +166,10 @@ impl Builder {
         self
     }
 
-    /// Sets how much history the node keeps. With `None`, it keeps no history, and asks its peers about the past.
+    /// Sets how much history the node keeps. With `None`, it keeps no history, and asks its peers about the past. That is
+    /// the default for an [ephemeral](Builder::ephemeral) node.
     pub fn history(mut self, retention: Option<Retention>) -> Self {
-        self.history = retention;
+        (self.history, self.keeps_history) = (retention.unwrap_or_default(), Some(retention.is_some()));
         self
     }
 
@@ -284,8 +287,11 @@ impl Builder {
     /// Marks a node that is not expected to return once it is gone, such as an autoscaled host or an agent. It does not
     /// vote, and its loss raises no alert. When it expires, its instances are removed. Its worker and its capacity
     /// stay hidden for another day, in case it returns.
+    ///
+    /// By default, a node is ephemeral if it joins a cluster without a [data directory](Builder::data_dir), because each
+    /// of its starts is then a new member.
     pub fn ephemeral(mut self, on: bool) -> Self {
-        self.is_ephemeral = on;
+        self.ephemeral = Some(on);
         self
     }
 
@@ -413,7 +419,8 @@ impl Builder {
         if let Some(dir) = self.data_dir.as_deref().filter(|_| restores && store.is_some()) {
             disaster::set_old_history_aside(dir)?;
         }
-        let history = Archiver::open(store.as_ref().and(dir.as_deref()), self.history)?;
+        let retention = self.keeps_history.unwrap_or(!self.is_ephemeral()).then_some(self.history);
+        let history = Archiver::open(store.as_ref().and(dir.as_deref()), retention)?;
         store.iter().for_each(|(_, log)| history.0.recover(log.dir()));
         let known = loaded.cluster.is_some() || restores;
         let config = net::Config { secret_key: seed, keys: start.for_network(), ..self.network.clone() };
@@ -457,7 +464,7 @@ impl Builder {
         // This also carries out the first outputs of the replica: rows to store, and the first timer.
         inner.with_replica(|replica, _| {
             replica.set_attributes(MemberAttributes {
-                abstains: !self.vote || self.is_ephemeral,
+                abstains: !self.vote || self.is_ephemeral(),
                 ..MemberAttributes::default()
             })
         })?;
@@ -533,9 +540,14 @@ impl Builder {
         Arc::new(Monitor { node, members, fleet, checkpoints, alerting, trends: Default::default() })
     }
 
+    /// Call this after [`Builder::key_sources`].
+    fn is_ephemeral(&self) -> bool {
+        self.ephemeral.unwrap_or(self.data_dir.is_none() && !self.network.seeds.is_empty())
+    }
+
     fn config(&self, dir: Option<&DataDir>, found: Option<ClusterId>, rebuilt: bool) -> Config {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let expiry = if self.is_ephemeral { Expiry::EPHEMERAL } else { Expiry::PERMANENT };
+        let expiry = if self.is_ephemeral() { Expiry::EPHEMERAL } else { Expiry::PERMANENT };
         Config {
             name: self.name.clone(),
             incarnation: Incarnation(random()),
@@ -642,6 +654,27 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_that_joins_without_a_directory_is_ephemeral_and_keeps_no_history() {
+        let (first, dir) = (Node::builder().listen("127.0.0.1:0").start().await.unwrap(), tempfile::tempdir().unwrap());
+        let traits = |node: &Node| {
+            let inner = &node.data().inner;
+            (inner.replica.read().config().expiry.is_ephemeral, inner.effects.history.archive.keeps_history())
+        };
+        assert_eq!(traits(&first), (false, true));
+        let joining = |name| Node::builder().name(name).join(&first.listen_addresses()[0]);
+        for (builder, expected) in [
+            (joining("a"), (true, false)),
+            (joining("b").history(Some(Retention::default())), (true, true)),
+            (joining("c").ephemeral(false), (false, true)),
+            (joining("d").data_dir(dir.path()), (false, true)),
+        ] {
+            let node = Box::pin(builder.start()).await.unwrap();
+            assert_eq!(traits(&node), expected, "{}", node.name());
+            node.shutdown().await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn without_a_full_mesh_a_member_gets_its_links_to_all_voters_back() {
         let mut nodes: Vec<Node> = Vec::new();
         for number in 0..10 {
@@ -650,7 +683,7 @@ mod tests {
             builder.limits.mesh_members = 2;
             builder.vote = region == "west";
             if let Some(net) = nodes.first().and_then(|first| first.data().inner.effects.net.as_ref()) {
-                builder = builder.join(net.listen_addresses()[0].to_string());
+                builder = builder.ephemeral(false).join(net.listen_addresses()[0].to_string());
             }
             nodes.push(builder.start().await.unwrap());
         }

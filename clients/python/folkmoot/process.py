@@ -31,7 +31,7 @@ RUNNING_FILE = "running.json"
 # This file exists from a call of `leave` until the next call of `start`.
 LEFT_FILE = "left"
 # These flags take no value.
-SWITCHES = ("chaos", "insecure")
+SWITCHES = ("chaos", "ephemeral", "insecure")
 # Linux limits the length of a socket's path.
 SOCKET_BYTES_MAX = 107
 # A node stops within 10 s.

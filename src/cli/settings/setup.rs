@@ -34,7 +34,8 @@ pub struct Setup {
     pub(super) swarm_key_file: Option<PathBuf>,
     pub(super) allow: BTreeSet<NodeId>,
     pub(super) trust_loopback: bool,
-    pub(super) keeps_history: bool,
+    pub(super) is_ephemeral: bool,
+    pub(super) keeps_history: Option<bool>,
     pub(super) history: Retention,
     pub(super) idempotency: KeyRetention,
     pub(super) cache: CacheLimits,
@@ -68,7 +69,8 @@ impl Setup {
             .mdns(self.mdns.unwrap_or_else(|| self.listen.iter().any(|address| is_open(address))))
             .insecure(self.server.insecure)
             .trust_loopback(self.trust_loopback)
-            .history(self.keeps_history.then_some(Retention { base_ms, ..self.history }))
+            .ephemeral(self.is_ephemeral)
+            .history(self.keeps_history.unwrap_or(!self.is_ephemeral).then_some(Retention { base_ms, ..self.history }))
             .alerts(self.alerts()?)
             .idempotency(self.idempotency)
             .cache(self.cache)

@@ -160,10 +160,11 @@ settings! {
         .default_help("the key in `$FOLKMOOT_ENCRYPTION_KEY`, the systemd credential folkmoot.key, or no encryption")
         => ToDaemon; // `encryption::node_key` reads it, because a restore needs the key before the node starts.
 
-    /// Keep the history of documents on this node. With `off`, the node asks a member that keeps it.
+    /// Keep the history of documents on this node. With `off`, the node asks a member that keeps it. `auto` keeps it
+    /// unless the node is ephemeral.
     ///
     /// See [history](../data/history.md).
-    history: bool = one("on|off", on_off).default("on")
+    history: Option<bool> = one("on|off|auto", parse::on_off_auto).default("auto").show_none_as("auto")
         => ToSetup(|setup, on| setup.keeps_history = on);
 
     /// Delete history that is older than this.
@@ -282,7 +283,7 @@ settings! {
     ///
     /// It does not vote, and its loss raises no alert. See [autoscaling](autoscaling.md).
     ephemeral: bool = switch()
-        => ToBuilder(Builder::ephemeral);
+        => ToSetup(|setup, on| setup.is_ephemeral = on);
 
     /// End the membership of this node if the voters cannot reach it for this long. The default is 72h, or 5m for an
     /// ephemeral node.

@@ -273,7 +273,7 @@ fn builder() -> Builder {
 }
 
 fn listening(name: &str) -> Builder {
-    builder().name(name).listen("/ip4/127.0.0.1/tcp/0")
+    builder().name(name).ephemeral(false).listen("/ip4/127.0.0.1/tcp/0")
 }
 
 /// Starts two nodes, cuts the link between them, deletes `c/a` on the first one, and edits it on the second one.

@@ -71,7 +71,7 @@ impl TestCluster {
         }
         let (mut cluster, mut voting) = (Self { nodes: Vec::new(), started_ms: wall_ms(), cuts: Mutex::default() }, 0);
         for index in 0..count {
-            let builder = Node::builder().name(format!("node-{}", index + 1)).listen("127.0.0.1:0");
+            let builder = Node::builder().name(format!("node-{}", index + 1)).listen("127.0.0.1:0").ephemeral(false);
             let first = cluster.nodes.first().and_then(|first| first.listen_addresses().into_iter().next());
             let builder = configure(index, first.into_iter().fold(builder, Builder::join));
             voting += usize::from(builder.vote);

@@ -49,6 +49,12 @@ pub enum ArchiveError {
         "this node keeps no history, and no peer provided it. Ask a node that keeps history, or ask for fewer documents"
     )]
     Unavailable,
+    /// The same, with the name of a permanent member. Such a member keeps history unless its setting says otherwise.
+    #[error(
+        "this node keeps no history, and no peer provided it. Ask a member that keeps history, as {0} does by default, \
+         or ask for fewer documents"
+    )]
+    KeptElsewhere(String),
 }
 
 impl From<DecodeError> for ArchiveError {

@@ -40,7 +40,8 @@ impl History {
         if !archive.keeps_history() {
             let (answer, answered) = oneshot::channel();
             let _ = requests.try_send(Request::Query(selection.clone(), from, answer));
-            return answered.await.unwrap_or(Err(ArchiveError::Unavailable)).map(|view| *view);
+            let view = answered.await.ok().and_then(Result::ok);
+            return view.map(|view| *view).ok_or_else(|| unavailable(&inner.replica.read()));
         }
         // If the disk has not taken some writes, they count as missing.
         let mut live = inner.replica.read().live();
@@ -75,4 +76,11 @@ impl History {
         let replica = inner.replica.read();
         names_of(&replica, replica.unheard(at))
     }
+}
+
+/// The error of a node without history names a permanent member, if possible one that is alive.
+fn unavailable(replica: &Replica) -> ArchiveError {
+    let others = replica.members().current().filter(|(id, it)| **id != replica.id().node && !it.expiry.is_ephemeral);
+    let best = others.min_by_key(|(id, _)| replica.membership().liveness(id) != Liveness::Alive);
+    best.map_or(ArchiveError::Unavailable, |(_, member)| ArchiveError::KeptElsewhere(member.name.clone()))
 }
