@@ -1,9 +1,10 @@
 //! The cluster and its peers, as this node sees them.
 
+use std::collections::BTreeSet;
+
 use folkmoot_contract::{CatchUpView, ClusterView, IncompatiblePeer, JoiningView, MemberView, PeerView};
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::members::inquiry;
-use folkmoot_core::engine::members::member::Member;
 
 use crate::cluster::gate;
 use crate::cluster::membership::{liveness_name, state_of};
@@ -25,11 +26,8 @@ impl Cluster {
         let replica = self.monitor.node.inner.replica.read();
         let (state, digests, counts) = (replica.state(), replica.state().digests(), replica.state().counts());
         let (own, now) = (replica.own_seq(), self.monitor.node.now());
-        // A member that left long ago has only a reduced document.
-        let is_listed =
-            |it: &Member| !it.left || !(it.software.is_empty() || it.has_expired() || it.expiry.is_ephemeral);
-        let listed = replica.members().iter().filter(|(id, member)| is_listed(member) || **id == replica.id().node);
-        let members = listed.map(|(id, member)| {
+        let listed = BTreeSet::from_iter(replica.members().listed().chain([replica.id().node]));
+        let members = listed.iter().filter_map(|id| replica.members().get_key_value(id)).map(|(id, member)| {
             let is_self = *id == self.monitor.node.id();
             let has = if is_self { own } else { replica.membership().reported_of_us(id) };
             // A quiet member reports rarely. Its report says nothing about later writes.

@@ -93,6 +93,8 @@ pub struct Member {
 pub struct Members {
     all: BTreeMap<NodeId, Member>,
     present: BTreeSet<NodeId>,
+    /// The permanent members that have left or were evicted, until their documents are reduced.
+    recently_left: BTreeSet<NodeId>,
     /// The members that have expired, each with the write that says so.
     expired: BTreeMap<NodeId, (HybridTime, Dot)>,
     /// The newest of these writes.
@@ -121,6 +123,11 @@ impl Members {
     /// The members that have not left, with their descriptions.
     pub fn current(&self) -> impl Iterator<Item = (&NodeId, &Member)> + Clone {
         self.present.iter().filter_map(|node| self.all.get_key_value(node))
+    }
+
+    /// The members that a status page lists: the present ones, and the permanent ones that have recently left.
+    pub fn listed(&self) -> impl Iterator<Item = NodeId> {
+        self.present.union(&self.recently_left).copied()
     }
 
     /// The number of members that have not left.
@@ -201,6 +208,11 @@ impl Members {
         match &member {
             Some(member) if !member.left => self.present.insert(node),
             _ => self.present.remove(&node),
+        };
+        let is_listed = |it: &Member| !(it.software.is_empty() || it.has_expired() || it.expiry.is_ephemeral);
+        match &member {
+            Some(member) if member.left && is_listed(member) => self.recently_left.insert(node),
+            _ => self.recently_left.remove(&node),
         };
         match member {
             Some(member) => drop(self.all.insert(node, member)),

@@ -33,9 +33,10 @@ impl Keys {
             return Err(KeysError::LockedOut);
         }
         let cluster = replica.cluster().ok_or(KeysError::NoCluster)?;
-        let live = replica.members().iter().filter(|(id, member)| {
-            **id != self.node.id() && !member.left && replica.membership().liveness(id) == Liveness::Alive
-        });
+        let live = replica
+            .members()
+            .current()
+            .filter(|(id, _)| **id != self.node.id() && replica.membership().liveness(id) == Liveness::Alive);
         let others = live.map(|(id, member)| (*id, member.addresses.clone()));
         let hosts = [(self.node.id(), self.node.addresses())].into_iter().chain(others);
         let mut hosts: Vec<_> =
