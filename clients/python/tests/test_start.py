@@ -172,6 +172,13 @@ def test_a_node_that_joins_has_the_data_and_never_gets_a_vote(tmp_path: Path) ->
         assert first.get("notes/b")
 
 
+@pytest.mark.parametrize("ephemeral", [True, False])
+def test_a_node_can_join_as_an_ephemeral_member(tmp_path: Path, ephemeral: bool) -> None:
+    with folkmoot.start(tmp_path / "a") as first:
+        with folkmoot.start(tmp_path / "b", first.invite(), ephemeral=ephemeral) as second:
+            assert ("--ephemeral" in flags(second)) == ephemeral
+
+
 def test_a_failed_start_has_the_advice_of_the_node(tmp_path: Path) -> None:
     with pytest.raises(folkmoot.StartError, match="choose sled, redb or memory"):
         folkmoot.start(tmp_path, store="paper")

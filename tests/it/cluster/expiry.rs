@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Http, LIMIT, Node, eventually, stays, until};
+use crate::harness::{Cluster, Http, LIMIT, Launch, Node, eventually, stays, until};
 
 async fn names(http: &Http, path: &str, field: &str) -> Vec<String> {
     let page = http.get(path).await.ok();
@@ -152,4 +152,57 @@ async fn a_host_leaves_only_when_a_permanent_member_has_its_writes() {
     cluster.heal().await;
     eventually("the departure", leave, |ended| ended.code == Some(0)).await;
     assert_eq!(cluster[0].http.fields("notes/last").await, json!({ "n": 1 }));
+}
+
+/// Starts an ephemeral node with a new name, and waits until it has the data of the first one.
+async fn start_job(cluster: &Cluster, number: usize) -> Node {
+    let launch = Launch::new(cluster.dir(), &format!("job-{number}"), "sled").joining(cluster[0].address());
+    let job = launch.with("--ephemeral").with("--expire-after=5s").start().await;
+    eventually("the job is ready", async || job.http.get("/readyz").await.status, |status| *status == 200).await;
+    job
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn jobs_that_leave_at_once_keep_no_history_and_leave_no_gap_in_it() {
+    let cluster = Cluster::start(1).await;
+    for number in 0..4 {
+        cluster[0].http.put("settings/main", json!({ "version": number })).await.ok();
+        let mut job = start_job(&cluster, number).await;
+        job.http.put(&format!("results/{number}"), json!({ "ok": true })).await.ok();
+        // A question about the past would make the permanent member fetch the job's ops, so only the last job asks.
+        if number == 3 {
+            assert_eq!(job.http.get("/v1/history/settings/main").await.ok()["items"].as_array().unwrap().len(), 4);
+            assert_eq!(job.http.metric("folkmoot_history_bytes").await, 0.0);
+        }
+        job.http.post("/v1/leave", json!({})).await.ok();
+        job.ended(LIMIT).await;
+    }
+    let versions = cluster[0].http.get("/v1/history/settings/main").await.ok();
+    let complete = Vec::from_iter(versions["items"].as_array().unwrap().iter().map(|it| it["complete"] == true));
+    assert_eq!(complete, [true; 4], "{versions}");
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for the rounds of the clean-up"]
+async fn expired_documents_are_freed_although_some_host_has_always_just_ended() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let schema = json!({ "ttl_delete": true, "fields": { "beat": { "type": "lww", "ttl_ms": 1_000 } } });
+    http.ask("PUT", "/v1/schemas/sessions", &[], schema).await.ok();
+    for number in 0..80 {
+        let mut job = start_job(&cluster, number).await;
+        http.shows(&format!("/v1/docs/members/{}", job.id()), |_| true).await;
+        job.kill();
+        if number == 0 {
+            for id in 0..20 {
+                http.put(&format!("sessions/{id}"), json!({ "beat": true, "data": "x".repeat(50_000) })).await.ok();
+            }
+        } else if http.cluster().await["bytes"].as_u64().unwrap() < 500_000 {
+            return;
+        }
+        // This is the pace of the jobs: each ends well before the one before it has expired.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+    panic!("the expired sessions still take their megabyte");
 }
