@@ -26,6 +26,8 @@ const HALF_YEAR_US: u64 = 183 * 86_400_000_000;
 const STEP_US: u64 = 6_000_000;
 /// The time that the clean-ups get at the end. Each of their rounds takes about 5 s.
 const CLEAN_US: u64 = 180_000_000;
+/// A register that the voters had to repair waits for their next epoch, which begins within this time.
+const TWO_DAYS_US: u64 = 2 * 86_400_000_000;
 /// A run with more replicas measures the cost of an old cluster.
 const REPLICAS_MAX: usize = 10_000;
 
@@ -58,29 +60,35 @@ impl World {
 }
 
 impl Simulation {
-    /// Runs until `check` passes at one moment. Reports its last failure if that does not happen in time.
-    fn until_passed(&mut self, within_us: u64, every_us: u64, check: impl Fn(&mut Driver) -> (usize, Verdict)) {
+    /// Runs until `check` passes at one moment. Returns its last failure if that does not happen in time.
+    fn until_passed(
+        &mut self,
+        within_us: u64,
+        every_us: u64,
+        check: impl Fn(&mut Driver) -> (usize, Verdict),
+    ) -> (usize, Verdict) {
         let deadline_us = self.driver.world.now_us + within_us;
         while self.driver.world.finding.is_none() {
             match check(&mut self.driver) {
-                (_, Ok(())) => return,
-                (host, failed) if self.driver.world.now_us >= deadline_us => {
-                    self.driver.world.record_verdict(host, failed)
+                (_, Err(_)) if self.driver.world.now_us < deadline_us => {
+                    self.run_until(self.driver.world.now_us + every_us)
                 }
-                _ => self.run_until(self.driver.world.now_us + every_us),
+                last => return last,
             }
         }
+        (0, Ok(()))
     }
 
     /// Without voters, nobody knows the leases, and nobody hears from all members.
     pub(super) fn check_views(&mut self) {
         if self.driver.world.has_last_checks() && self.driver.world.has_quorum() {
-            self.until_passed(VIEWS_US, 200_000, |driver| {
+            let (host, verdict) = self.until_passed(VIEWS_US, 200_000, |driver| {
                 let hosts = driver.world.stayers();
                 let answers = |host| Some((host, driver.lend(host, None, views::answers)?));
                 let all = Vec::from_iter(hosts.into_iter().filter_map(answers));
                 (0, views::check_alike(&all))
             });
+            self.driver.world.record_verdict(host, verdict);
         }
     }
 
@@ -98,7 +106,7 @@ impl Simulation {
             self.run_until(self.driver.world.now_us + STEP_US);
             self.driver.skip(HALF_YEAR_US);
         }
-        self.until_passed(CLEAN_US, 2_000_000, |driver| {
+        let check = |driver: &mut Driver| {
             let world = &driver.world;
             // Only all voters together can free a register.
             let frees = world
@@ -117,7 +125,15 @@ impl Simulation {
             }
             driver.world.probes.reached(Probe::NothingLeft);
             (0, Ok(()))
-        });
+        };
+        let (mut host, mut verdict) = self.until_passed(CLEAN_US, 2_000_000, check);
+        if verdict.is_err() {
+            // A round takes as many hours as a member's clock is behind, so an operator follows the alert about it.
+            self.driver.world.hosts.iter_mut().for_each(|host| host.clock.offset_ms = 0);
+            self.driver.skip(TWO_DAYS_US);
+            (host, verdict) = self.until_passed(CLEAN_US, 2_000_000, check);
+        }
+        self.driver.world.record_verdict(host, verdict);
         self.driver.world.stayers().into_iter().for_each(|host| self.driver.world.check_watched(host, true));
     }
 

@@ -6,6 +6,7 @@ use folkmoot_core::engine::rows::persist::DiskWrite;
 use folkmoot_core::history::archive::{Archive, Exchange, Files, Output, Retention, Upkeep, View};
 
 use super::driver::Driver;
+use super::fault::FaultKind;
 use super::host::EPOCH_MS;
 use super::oracle::{past, wrong};
 use super::probe::Probe;
@@ -85,6 +86,14 @@ impl World {
         history.into_iter().for_each(|history| history.exchange.hurry());
     }
 
+    /// A time becomes final without the members that have expired or were evicted. If one returns with a clock that is
+    /// far behind, even its new writes come before that time.
+    fn returns_into_past(&self, host: usize, at: HybridTime) -> bool {
+        let was_evicted =
+            self.plan.scenario.faults.iter().any(|it| it.kind == FaultKind::Evict && it.node == Some(host));
+        (was_evicted || self.expired_us.contains_key(&self.hosts[host].node)) && self.now(host).wall_ms < at.ms()
+    }
+
     pub(super) fn ask_past(&mut self, host: usize, at: HybridTime) {
         // After a fork, no past is the correct one.
         let process = self.hosts[host].process.as_ref().filter(|process| !process.shadow.is_blind());
@@ -96,7 +105,8 @@ impl World {
         let mut verdict = if past.is_complete() { past::check(&past, at, replica, &self.ledger) } else { Ok(()) };
         // A clock report says nothing about the ops of a restarted member, or of a copy of the member.
         if replica.unheard(at).next().is_none() && self.hosts.iter().all(|host| host.copy_of.is_none()) {
-            let first = self.hosts.iter().take(self.plan.scenario.cluster.nodes);
+            let first = (0..self.plan.scenario.cluster.nodes).filter(|other| !self.returns_into_past(*other, at));
+            let first = Vec::from_iter(first).into_iter().map(|other| &self.hosts[other]);
             let writers = first.filter(|other| !other.disturbed).filter_map(|other| Some(other.replica()?.id()));
             for writer in
                 writers.filter(|id| *id != replica.id() && replica.members().present().any(|node| node == id.node))

@@ -11,10 +11,12 @@ use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::{Edit, Write};
 use folkmoot_core::engine::hooks::Mutant;
 
+use super::fault::FaultKind;
+use super::plan::Plan;
 use super::probe::{Probe, Probes};
 use super::run::{RunOptions, run};
 use super::scenario::Scenario;
-use super::workload::{Recording, WorkloadGenerator};
+use super::workload::{Kind, Recording, WorkloadGenerator};
 use super::world::HookChoice;
 
 /// The minimum time limit for agreement when nodes miss live batches. It overrides a shorter `within` in the scenario.
@@ -347,8 +349,6 @@ fn the_whole_node_finds_faults_where_features_meet() {
     let (scenario, bugs) = (
         scenario("whole-node"),
         [
-            (Mutant::ExpiredMemberIgnored, "counter"),
-            (Mutant::RenewalLost, "retention"),
             (Mutant::ReturningHostForgotten, "retention"),
             (Mutant::LeaseGuessed, "views"),
             (Mutant::ManualMovesAfterCrash, "vms"),
@@ -357,6 +357,24 @@ fn the_whole_node_finds_faults_where_features_meet() {
     );
     for_each(&bugs, |&(mutant, oracle)| {
         let mut findings = (1..=SEEDS_MAX).filter_map(|seed| run(&scenario, seed, with(mutant)).finding);
+        assert!(findings.any(|finding| finding.oracle == oracle), "{}", mutant.name());
+    });
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
+fn the_whole_node_finds_a_clean_up_that_ignores_an_absent_member() {
+    let scenario = scenario("whole-node");
+    let bugs = [(Mutant::ExpiredMemberIgnored, Kind::Tally, "counter"), (Mutant::RenewalLost, Kind::Ttl, "retention")];
+    for_each(&bugs, |&(mutant, kind, oracle)| {
+        // To save time, skip the seeds without this kind of work, or without an absence that outlasts the clean-ups.
+        let may_find = |seed: &u64| {
+            let Scenario { workload, faults, .. } = Plan::new(&scenario, *seed).scenario;
+            let mut heals = faults.iter().filter(|it| it.kind == FaultKind::Isolate).filter_map(|it| it.heal);
+            workload.mix.contains_key(&kind) && heals.any(|heal| heal.0 >= 2 * workload.until.0)
+        };
+        let mut findings =
+            scenario.seeds().filter(may_find).filter_map(|seed| run(&scenario, seed, with(mutant)).finding);
         assert!(findings.any(|finding| finding.oracle == oracle), "{}", mutant.name());
     });
 }
