@@ -157,10 +157,11 @@ def test_a_forked_child_uses_the_node_and_does_not_stop_it(tmp_path: Path) -> No
         assert (note := node.get("notes/a")) and note.fields == {"n": 2}
 
 
-def test_a_node_that_joins_has_the_data_and_never_gets_a_vote(tmp_path: Path) -> None:
-    def flags(node: folkmoot.Node) -> str:
-        return Path(f"/proc/{node.pid}/cmdline").read_text()
+def flags(node: folkmoot.Node) -> str:
+    return Path(f"/proc/{node.pid}/cmdline").read_text()
 
+
+def test_a_node_that_joins_has_the_data_and_never_gets_a_vote(tmp_path: Path) -> None:
     with folkmoot.start(tmp_path / "a") as first:
         first.put("notes/a", {})
         with folkmoot.start(tmp_path / "b", first.invite()) as second, second.lock("a"):

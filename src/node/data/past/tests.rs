@@ -149,7 +149,7 @@ async fn after_a_jump_of_the_clock_a_restore_deletes_no_older_document() {
 
 #[tokio::test]
 async fn a_node_that_has_not_met_its_cluster_gives_no_complete_answer() {
-    let node = Node::builder().join("/ip4/127.0.0.1/tcp/1").start().await.unwrap();
+    let node = Node::builder().ephemeral(false).join("/ip4/127.0.0.1/tcp/1").start().await.unwrap();
     let (_, read) = read_at(&node, "c/x", "-1s").await;
     let (_, replayed) = node.history().replay("c/", &Moment::Ago(1_000)).await.unwrap();
     let listed = node.history().versions(&Address::parse("c/x").unwrap(), None, 1).await.unwrap().coverage;
