@@ -128,8 +128,7 @@ impl Simulation {
         };
         let (mut host, mut verdict) = self.until_passed(CLEAN_US, 2_000_000, check);
         if verdict.is_err() {
-            // A round takes as many hours as a member's clock is behind, so an operator follows the alert about it.
-            self.driver.world.hosts.iter_mut().for_each(|host| host.clock.offset_ms = 0);
+            self.driver.follow_alerts();
             self.driver.skip(TWO_DAYS_US);
             (host, verdict) = self.until_passed(CLEAN_US, 2_000_000, check);
         }
@@ -189,6 +188,18 @@ impl Driver {
         let names = replica.state().visible("", None).filter(|(name, _)| is_of_workload(name));
         let deletions = Vec::from_iter(names.filter_map(|(name, _)| Some((Address::parse(name).ok()?, Write::Delete))));
         deletions.chunks(32).for_each(|deletions| self.write(home, deletions));
+    }
+
+    /// An operator does what two alerts advise. A round takes as many hours as a member's clock is behind, and a
+    /// replica whose writes were discarded can count as away until its node is restarted.
+    fn follow_alerts(&mut self) {
+        for host in self.world.stayers() {
+            self.world.hosts[host].clock.offset_ms = 0;
+            if self.world.hosts[host].replica().is_some_and(|replica| replica.check_unfenced().is_err()) {
+                self.stop(host, false);
+                self.start(host);
+            }
+        }
     }
 
     /// Lets time pass at all hosts, as if they had been suspended.
