@@ -18,6 +18,7 @@ from typing import Any
 
 from . import program
 from .errors import NodeGone, StartError
+from .ownership import check_path
 from .retry import log
 from .users import User, wait_for
 
@@ -120,7 +121,9 @@ class Process:
 
     def _attach(self) -> None:
         try:
-            self.directory.mkdir(0o700, parents=True, exist_ok=True)
+            check_path(self.directory)
+            for missing in [it for it in (*reversed(self.directory.parents), self.directory) if not it.exists()]:
+                missing.mkdir(0o700, exist_ok=True)
             with self._user.turn(START_TIME_MAX):
                 running = self._share() if self._user.join() else self._start()
         except BaseException as error:
@@ -186,6 +189,7 @@ class Process:
             running = json.loads((path := self.directory / RUNNING_FILE).read_bytes())
             path.unlink()
             if running["is_scratch"]:
+                check_path(Path(running["socket"]))
                 Path(running["socket"]).unlink(missing_ok=True)
                 Path(running["socket"]).parent.rmdir()
         return True
@@ -219,6 +223,7 @@ class Process:
         running |= self._run([path, "--json", "run", "--exit-with-parent", *_flags(settings)], variables)
         if not os.path.exists(settings["socket"]):
             raise ValueError(f"the node could not create its socket: see {self.log}, and pass another path as `socket`")
+        check_path(Path(settings["socket"]))
         if kept is not None:
             listen = _with_port(given.get("listen") or own["listen"], running["listen"])
             self._write(KEPT_FILE, {name: settings[name] for name in KEPT} | {"listen": listen})
@@ -266,7 +271,7 @@ class Process:
 
 
 def _private(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)
+    return os.open(path, flags | os.O_NOFOLLOW, 0o600)
 
 
 def _digests(settings: Mapping[str, Any]) -> dict[str, str]:

@@ -40,7 +40,13 @@ class Trust:
         try:
             async with asyncio.timeout(timeout), self._locks[url]:
                 if wanted := self._missing:
-                    self.context.load_verify_locations(cadata=with_key(await _fetch(url, timeout), wanted))
+                    certificate = with_key(await _fetch(url, timeout), wanted)
+                    # Anybody can put the key into a false certificate. Only a member passes a handshake with it.
+                    trial = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+                    trial.check_hostname = False
+                    trial.load_verify_locations(cadata=certificate)
+                    (await AsyncConnection.open(url, trial, timeout)).close()
+                    self.context.load_verify_locations(cadata=certificate)
                     self._missing = None
         except (ValueError, IndexError, ssl.SSLError) as error:
             advice = "Get a new client string with `folkmoot token create`"

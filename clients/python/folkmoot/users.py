@@ -15,7 +15,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from .ownership import secure
+
 PIPE = "users.pipe"
+# Everybody who can open a file can lock it. So the lock of a turn is on a private file, and not on the directory.
+TURN = "users.lock"
 
 
 class User:
@@ -29,7 +33,8 @@ class User:
     @contextmanager
     def turn(self, seconds: float) -> Iterator[None]:
         """Only one process at a time starts, joins or stops the node."""
-        self._turn = turn = os.open(self._directory, os.O_RDONLY)
+        secure(self._directory)
+        self._turn = turn = os.open(self._directory / TURN, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         try:
             if not wait_for(lambda: _try_lock(turn), seconds):
                 raise TimeoutError(f"another program has locked it for {seconds:.0f} s: see node.log, and try again")
