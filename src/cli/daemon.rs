@@ -1,17 +1,17 @@
 //! Runs a node and its API server.
 
 use std::net::SocketAddr;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
 use folkmoot_lab::processes::FAULTS_FILE_VARIABLE;
 use folkmoot_node::net::is_open;
 use folkmoot_node::secret::Secret;
+use folkmoot_node::store::{DataDirError, ownership};
 use folkmoot_node::{Builder, CheckpointSource, Node, Ready, RunError};
 use folkmoot_server::DnsListeners;
-use folkmoot_terminal::local::socket_path;
-use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
+use folkmoot_terminal::local::{SERVICE_CONFIG_FILE, socket_path};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 
@@ -155,19 +155,15 @@ fn cannot_bind(what: &str, key: &str, origin: &str, address: SocketAddr, error: 
     ))
 }
 
-/// Root can write to the data directory of another user, but that user's node could not read the new files. That user
-/// could also make root overwrite any file, with a symbolic link. If a node has run here before, its user owns `lock`.
+/// The node checks its directory too. This check comes before the ports, which the owner's node may be using.
 pub(super) fn check_owner(data_dir: &Path) -> Result<(), RunError> {
-    let files = [data_dir.metadata(), data_dir.join("lock").symlink_metadata()];
-    let other = files.into_iter().flatten().map(|file| file.uid()).find(|owner| *owner != 0);
-    let Some(owner) = other.filter(|_| geteuid().is_root()) else { return Ok(()) };
-    Err(RunError::Denied(format!(
-        "{} belongs to the user with the id {owner}, who could not read the files that root writes. Nothing was \
-         changed. Run the command as that user, or choose another --data-dir. The service of the package takes no \
-         flags: write settings into /etc/folkmoot/folkmoot.toml, and a join string into /etc/folkmoot/join. Then run \
-         `sudo systemctl restart folkmoot`",
-        data_dir.display()
-    )))
+    ownership::check_dir(data_dir).map_err(|error| match error {
+        DataDirError::Foreign { .. } if Path::new(SERVICE_CONFIG_FILE).exists() => RunError::Denied(format!(
+            "{error}. The service of the package takes no flags: write settings into {SERVICE_CONFIG_FILE}, and a join \
+             string into /etc/folkmoot/join. Then run `sudo systemctl restart folkmoot`"
+        )),
+        error => error.into(),
+    })
 }
 
 /// The start of the warning of a node that runs without its socket.
@@ -183,7 +179,8 @@ fn bind_socket(settings: &NodeSettings) -> Option<(folkmoot_server::SocketFile, 
             path.display()
         );
     };
-    folkmoot_server::SocketFile::bind(&path).inspect_err(warn).ok()
+    let checked = ownership::check_path(&path).map_err(std::io::Error::other);
+    checked.and_then(|()| folkmoot_server::SocketFile::bind(&path)).inspect_err(warn).ok()
 }
 
 /// Clients, peers and the store all need file descriptors. Many systems start a process with a limit of 1,024, but

@@ -152,7 +152,6 @@ pub fn change_key(args: &ChangeKeyArgs, output: Output) -> Result<(), Error> {
     refuse_inside(dir, &file)?;
     let missing = || Error::Usage(format!("give the current key with --encryption-key-file or ${KEY_VARIABLE}"));
     let (old, new) = (node_key(&settings)?.ok_or_else(missing)?, read_file(&file)?);
-    super::daemon::check_owner(dir)?;
     DataDir::change_key(dir, &Cipher::new(&old), &Cipher::new(&new)).map_err(RunError::from)?;
     output.say(format!(
         "{} now needs the key in {}. Keep the old key to restore earlier checkpoints",

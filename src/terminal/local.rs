@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use folkmoot_node::store::ownership;
 use rustix::fs::OFlags;
 
 use crate::exit::Error;
@@ -173,6 +174,8 @@ pub fn node() -> Result<LocalNode, Error> {
         }
         Some(socket) => {
             check_node_path(socket, named.as_deref().map(Path::new))?;
+            // The socket of another user could pose as the node.
+            ownership::check_path(socket).map_err(|error| Error::Node(error.into()))?;
             Ok(node)
         }
         None => Ok(node),

@@ -121,6 +121,7 @@ pub fn directory(named: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::Te
     if let Some(dir) = named {
         std::fs::create_dir_all(&dir)
             .map_err(|error| Error::Failed(format!("cannot create {}: {error}", dir.display())))?;
+        folkmoot_node::store::ownership::check_path(&dir).map_err(|error| Error::Node(error.into()))?;
         return Ok((dir, None));
     }
     let temporary = tempfile::Builder::new().prefix("folkmoot-").tempdir();

@@ -4,9 +4,9 @@
 //! others wait for the API. The node inherits the locked file as its stdin. So the lock lasts exactly as long as the
 //! node, even if its starter is killed, and the id in a locked file is never stale.
 
-use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use folkmoot_client::Client;
 use folkmoot_node::runtime::huge_pages;
+use folkmoot_node::store::ownership;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local;
@@ -128,7 +129,7 @@ fn data_dir() -> Result<PathBuf, Error> {
 
 /// Returns `None` if another process has started the node.
 fn start(dir: &Path) -> io::Result<Option<Child>> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    ownership::secure(dir).map_err(io::Error::other)?;
     let Some(mut pid_file) = lock(&dir.join(PID_FILE))? else { return Ok(None) };
     pid_file.set_len(0)?;
     let log = dir.join(LOG_FILE);

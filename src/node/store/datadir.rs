@@ -1,16 +1,16 @@
 //! The data directory. It contains the node's key and the cluster's keys. Only one process at a time can use the
 //! directory.
 
-use std::fs::{File, TryLockError};
+use std::fs::{File, Permissions, TryLockError};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::xxh3_64;
 use zeroize::Zeroizing;
 
-use super::durable;
 use super::encryption::{Cipher, KeyError, Place, data_key};
+use super::{durable, ownership};
 use crate::secret::{self, Secret};
 
 pub(super) const NODE_KEY: &str = "node.key";
@@ -42,15 +42,19 @@ impl DataDir {
     /// encrypted. Fails if the key does not fit an existing directory.
     pub fn lock(path: &Path, key: Option<&Cipher>) -> Result<Self, DataDirError> {
         let io = |what: &'static str| move |cause| DataDirError::Io { what, path: path.to_owned(), cause };
+        ownership::secure(path)?;
         data_key::check_format(path)?;
-        durable::create_dir(path, 0o700).map_err(io("create"))?;
         let mut lock = File::options()
             .read(true)
             .write(true)
             .create(true)
             .truncate(false)
+            .mode(0o600)
+            .custom_flags(rustix::fs::OFlags::NOFOLLOW.bits() as i32)
             .open(path.join("lock"))
             .map_err(io("write to"))?;
+        // Everybody who can read the file can lock it, and version 0.3 has left it readable.
+        lock.set_permissions(Permissions::from_mode(0o600)).map_err(io("write to"))?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
@@ -170,6 +174,26 @@ pub enum DataDirError {
         path: PathBuf,
         /// The process that has the lock.
         holder: String,
+    },
+    /// Another user owns the directory, a file in it, or a part of its path.
+    #[error("{path} belongs to the user with the id {owner}. Run the program as that user, or choose another data directory", path = path.display())]
+    Foreign {
+        /// The file, link or directory.
+        path: PathBuf,
+        /// The id of its user.
+        owner: u32,
+    },
+    /// Other users could replace the directory, or its files.
+    #[error("every user can replace the files in {path}; run `chmod o-w {path}`, or choose another data directory", path = path.display())]
+    Replaceable {
+        /// The data directory, or one above it.
+        path: PathBuf,
+    },
+    /// The directory is a place such as `/tmp`.
+    #[error("all users share {path}; choose a new directory inside it", path = path.display())]
+    Shared {
+        /// The directory.
+        path: PathBuf,
     },
     /// Other users can read a key.
     #[error("{path} can be read by others (mode {mode:03o}); run `chmod 600 {path}`, and make a new key if someone may have read it", path = path.display())]

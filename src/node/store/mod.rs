@@ -13,6 +13,7 @@
 //! history        the files of the archive
 //! open           the directory's layout and format
 //! datadir        the lock and the key
+//! ownership      refuses a directory that another user controls
 //! encryption     encrypts all of these files, if the user gives a key
 //! tree_checksum  finds missing records
 //! watermark      detects that the last batches are missing
@@ -31,6 +32,7 @@ mod encryption;
 mod history;
 mod log;
 mod open;
+pub mod ownership;
 mod quarantine;
 mod record;
 mod redb;

@@ -74,7 +74,7 @@ pub(crate) struct Api {
     pub woken: Arc<tokio::sync::Mutex<()>>,
     pub sockets: Arc<Sockets>,
     /// The ids of the waiting requests that their clients withdraw.
-    pub withdrawals: tokio::sync::broadcast::Sender<Arc<str>>,
+    pub withdrawals: tokio::sync::broadcast::Sender<Arc<crate::resources::waits::WaitName>>,
     /// Becomes true when the API stops. This signal also ends the open streams.
     pub stopping: watch::Receiver<bool>,
 }

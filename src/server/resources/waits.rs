@@ -16,6 +16,9 @@ pub(crate) const WITHDRAWALS_MAX: usize = 256;
 pub(crate) const WAIT: (&str, &str) =
     ("Folkmoot-Wait", "A random id of this request. The operation `withdrawWait` at the same node ends its wait.");
 
+/// The id of the token that began a wait, and the id of the wait. So nobody can end the wait of another token.
+pub(crate) type WaitName = (Option<String>, Vec<u8>);
+
 /// Says nothing about the withdrawn request. Its own answer does.
 #[derive(Debug, serde::Serialize, schemars::JsonSchema)]
 struct WaitWithdrawn {}
@@ -28,26 +31,30 @@ pub(crate) fn operations(api: &mut Operations) {
         .description(
             "Ends the wait of the request that has this id in its header `Folkmoot-Wait`. That request then answers as \
              if its `wait_ms` had passed. Its answer may still be a grant, which you must release. The node stores \
-             nothing, so repeat the withdrawal until that answer arrives.",
+             nothing, so repeat the withdrawal until that answer arrives. Both requests must have the same token.",
         );
 }
 
 async fn withdraw(req: ApiRequest) -> HandlerResult<WaitWithdrawn> {
-    let _ = req.api.withdrawals.send(req.name().into());
+    let _ = req.api.withdrawals.send(name_of(&req, req.name().as_bytes()).into());
     Ok(WaitWithdrawn {})
 }
 
 /// Completes when the client withdraws this request.
 pub(super) fn withdrawn(req: &ApiRequest) -> impl Future<Output = ()> + Send + use<> {
-    let named = req.headers.get(WAIT.0).map(|id| (id.clone(), req.api.withdrawals.subscribe()));
+    let named = req.headers.get(WAIT.0).map(|id| (name_of(req, id.as_bytes()), req.api.withdrawals.subscribe()));
     async move {
-        let Some((id, mut withdrawals)) = named else { return pending().await };
+        let Some((name, mut withdrawals)) = named else { return pending().await };
         loop {
             match withdrawals.recv().await {
-                Ok(withdrawn) if withdrawn.as_bytes() == id.as_bytes() => return,
+                Ok(withdrawn) if *withdrawn == name => return,
                 Ok(_) | Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return pending().await,
             }
         }
     }
+}
+
+fn name_of(req: &ApiRequest, id: &[u8]) -> WaitName {
+    (req.caller.token().map(|token| token.id.clone()), id.to_vec())
 }

@@ -34,7 +34,7 @@ fn the_page_shows_the_code_of_the_files() {
 async fn three_tools_find_the_bug_of_the_tutorial_and_pass_its_fix_without_root() {
     let _room = Cluster::busy().await;
     let dir = tempfile::tempdir().unwrap();
-    fs::set_permissions(dir.path(), Permissions::from_mode(0o777)).unwrap();
+    fs::set_permissions(dir.path(), Permissions::from_mode(0o1777)).unwrap();
     std::os::unix::fs::symlink(Path::new(ROOT).join("examples"), dir.path().join("examples")).unwrap();
     fs::create_dir(dir.path().join("bin")).unwrap();
     // Python checks its access to the program without the privilege to read all files.

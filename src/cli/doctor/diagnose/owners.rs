@@ -28,7 +28,10 @@ pub fn diagnose(files: &Files) -> Vec<Finding> {
     findings.extend(files.listing.entries.iter().filter_map(|entry| open_secret(entry, &files.dir)));
     findings.extend(files.inputs.iter().filter_map(|input| unreadable(input, files)));
     if files.dir.mode & 0o002 != 0 {
-        findings.push(CHECK.warning(format!("every user can change files in {dir}"), format!("Run `chmod 700 {dir}`")));
+        findings.push(CHECK.warning(
+            format!("every user can change files in {dir}, so the node refuses it unless it is a mounted volume"),
+            format!("Run `chmod 700 {dir}`"),
+        ));
     }
     if findings.is_empty() {
         findings.push(CHECK.ok(format!("{dir} and its files belong to the user {}", owner.name)));
