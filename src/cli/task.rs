@@ -1,10 +1,13 @@
 //! `task` and `queue`: manages tasks. A task has one worker at a time.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
-use folkmoot_client::QueueClient;
+use folkmoot_client::{Client, Problem, QueueClient};
+use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{
-    Queue, QueueClaim, QueueClaimRequest, QueueRetried, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress,
-    TaskResult,
+    AwaitedTasks, Queue, QueueClaim, QueueClaimRequest, QueueRetried, TaskClaimRequest, TaskFailure, TaskGivenBack,
+    TaskProgress, TaskResult,
 };
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::tasks::{Retention, RetentionChange, Task, TaskSpec, TaskState};
@@ -125,7 +128,13 @@ pub enum TaskCommand {
     /// Put a failed task back into its queue
     Retry(Id),
     /// Show a task
-    Show(Id),
+    Show {
+        /// The task's id
+        id: String,
+        /// Wait up to this long until the task is done, failed or cancelled. Otherwise exit with 4
+        #[arg(long, value_name = "DURATION")]
+        wait: Option<Millis>,
+    },
     /// List tasks
     Ls {
         /// Only tasks of this queue
@@ -178,11 +187,39 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
             state => format!("task {id} is {state}; it is cancelled when its worker learns of it"),
         }),
         TaskCommand::Retry(Id { id }) => tell(tasks.retry(&id).await?),
-        TaskCommand::Show(Id { id }) => output.pretty(&tasks.get(&id).await?),
+        TaskCommand::Show { id, wait: Some(wait) } => output.pretty(&finished(&client, &id, wait).await?),
+        TaskCommand::Show { id, wait: None } => output.pretty(&tasks.get(&id).await?),
         TaskCommand::Ls { queue, state } => {
             let page = async |after| tasks.list(queue.clone(), state.clone(), after).await;
             let table = Table::new(["ID", "QUEUE", "STATE", "ATTEMPT", "WORKER", "ERROR", "NOTE"]).wrap(&[5]);
             output.list(table.if_empty("no tasks"), page, |task| !task.stale.is_empty(), cells).await
+        }
+    }
+}
+
+async fn finished(client: &Client, id: &str, wait: Millis) -> Result<Task, Error> {
+    let (nodes, end) = (client.failover(), boot_time() + Duration::from_millis(wait.0));
+    let ask = |client: Client, wait_ms| async move {
+        client.tasks().finished(&AwaitedTasks { ids: vec![id.to_owned()], wait_ms }).await
+    };
+    loop {
+        let mut answer = match nodes.waiting(end, ask).await {
+            Err(error) if error.is_temporary() && boot_time() < end => {
+                nodes.pause().await;
+                continue;
+            }
+            answer => answer?,
+        };
+        if let Some(problem) = answer.refused.remove(id) {
+            let problem: Problem = serde_json::from_value(problem).unwrap_or_default();
+            return Err(folkmoot_client::Error::Refused(problem).into());
+        }
+        if let Some(task) = answer.items.pop() {
+            return Ok(task);
+        }
+        if boot_time() >= end {
+            let advice = format!("`folkmoot task show {id}` tells whether it exists");
+            return Err(Error::Nothing(format!("task {id} has not finished within {wait}: {advice}")));
         }
     }
 }

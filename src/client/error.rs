@@ -109,7 +109,7 @@ impl Error {
 }
 
 /// The reason why an operation of a [`Session`](super::Session) failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {
     /// A node answered with a problem. Nothing was changed.

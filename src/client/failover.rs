@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use folkmoot_contract::WAIT_MS_MAX;
 use folkmoot_contract::boot_clock::boot_time;
 
 use super::{Client, Error};
@@ -12,6 +13,9 @@ use super::{Client, Error};
 pub const DECISION_TIME: Duration = Duration::from_secs(6);
 /// The longest pause after all nodes have failed. It is short, because a lease may be running out.
 const PAUSE_MAX: Duration = Duration::from_millis(400);
+/// The pause before each check of a node whose answer is overdue, and the time limit of that check.
+const PROBE_PAUSE: Duration = Duration::from_millis(250);
+const PROBE_TIME: Duration = Duration::from_millis(1_750);
 
 /// The nodes of a client. Use it only for requests that are safe to repeat at another node.
 #[derive(Debug, Clone)]
@@ -66,6 +70,30 @@ impl Failover {
         self.once(limit, ask).await
     }
 
+    /// Like [`Failover::each`], for a request that may wait at its node until [`boot_time`] reaches `end`. `ask` gets
+    /// the `wait_ms` of each attempt. After `end`, it leaves a frozen node within 2 s. A node that runs gets the time for
+    /// its decision.
+    pub async fn waiting<T, F>(&self, end: Duration, ask: impl Fn(Client, u64) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let mut untried = self.clients.len();
+        loop {
+            let left = end.saturating_sub(boot_time());
+            let wait = left.min(Duration::from_millis(WAIT_MS_MAX));
+            let watched = |client: Client| unless_frozen(client.clone(), left, ask(client, wait.as_millis() as u64));
+            untried -= 1;
+            match self.once(wait + DECISION_TIME, watched).await {
+                Err(error) if error.is_temporary() && untried > 0 => {}
+                answer => return answer,
+            }
+        }
+    }
+
+    pub(super) fn first_address(&self) -> &str {
+        self.clients[0].api()
+    }
+
     /// Repeats [`Failover::each`] after temporary errors, until [`boot_time`] reaches `end`.
     pub async fn until<T, F>(&self, end: Duration, limit: Duration, ask: impl Fn(Client) -> F) -> Result<T, Error>
     where
@@ -83,5 +111,24 @@ impl Failover {
     pub async fn pause(&self) {
         let pause = PAUSE_MAX.mul_f64(rand::random_range(0.5..=1.0));
         tokio::time::sleep(pause).await;
+    }
+}
+
+/// Once `due` has passed, waits for `answer` only while the node answers health checks.
+async fn unless_frozen<T>(
+    client: Client,
+    due: Duration,
+    answer: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let frozen = async {
+        tokio::time::sleep(due.saturating_add(PROBE_PAUSE)).await;
+        while tokio::time::timeout(PROBE_TIME, client.get("/healthz")).await.is_ok() {
+            tokio::time::sleep(PROBE_PAUSE).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        answer = answer => answer,
+        () = frozen => Err(Error::NoAnswer { api: client.api().to_owned(), cause: "it hangs".into(), is_write: true }),
     }
 }

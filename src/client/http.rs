@@ -385,7 +385,7 @@ fn rate_wait(response: &Response) -> Option<Duration> {
 
 /// True if a request changes nothing, so that it is safe to repeat.
 pub(super) fn is_read(method: &Method, path: &str) -> bool {
-    method == Method::GET || path.starts_with("/v1/nearest/")
+    method == Method::GET || path.starts_with("/v1/nearest/") || path == "/v1/results"
 }
 
 #[cfg(test)]

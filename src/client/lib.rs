@@ -56,6 +56,7 @@ mod inbox;
 mod locks;
 mod nodes;
 mod resources;
+mod results;
 mod resync;
 mod retry;
 mod session;

@@ -4,12 +4,17 @@ use std::time::Duration;
 
 use folkmoot_contract::base::keeper::Lost;
 use folkmoot_contract::boot_clock::boot_time;
-use folkmoot_contract::{LockGrant, LockRequest, ProblemKind, WAIT_MS_MAX};
+use folkmoot_contract::{LockGrant, LockRequest, ProblemKind};
 use serde_json::json;
 
 use super::address::segment;
 use super::waits::{Caller, Undo, detached};
 use super::{Client, DECISION_TIME, Error, Failover, Holding, Leased};
+
+tokio::task_local! {
+    /// The locks under which the current future runs, each with the address of its client.
+    static HELD: Vec<(String, String)>;
+}
 
 /// The holder and the times of a request for a lock.
 #[derive(Debug, Clone)]
@@ -18,7 +23,7 @@ pub struct LockOptions {
     pub holder: String,
     /// If the holder dies, others wait this long. The function survives an outage of about half of this time.
     pub lease: Duration,
-    /// The longest wait for the lock, for a node, and for a quorum.
+    /// The longest wait for the lock, for a node, and for a quorum. Each frozen node adds up to 2 s.
     pub wait: Duration,
 }
 
@@ -39,6 +44,9 @@ pub enum LockRunError {
     /// The future of the function was dropped. It may have done some or all of its work.
     #[error(transparent)]
     Lost(#[from] Lost),
+    /// The function has not started, because the call would wait for its own caller.
+    #[error("this code already runs under the lock {0}, and would wait for itself: pass the outer token on")]
+    Nested(String),
 }
 
 impl Failover {
@@ -51,11 +59,17 @@ impl Failover {
         options: &LockOptions,
         work: impl FnOnce(u64) -> F,
     ) -> Result<F::Output, LockRunError> {
+        let (mut held, own) =
+            (HELD.try_with(Vec::clone).unwrap_or_default(), (self.first_address().into(), name.into()));
+        if held.contains(&own) {
+            return Err(LockRunError::Nested(name.to_owned()));
+        }
+        held.push(own);
         let acquiring = detached(|caller| self.clone().acquire(name.to_owned(), options.clone(), caller));
         let (token, asked, release) = acquiring.await?;
         let mut holding = Holding::new(self, Leased::Lock, name, token, asked, options.lease);
         let result = match holding.refresh().await {
-            Ok(()) => holding.guard(|| work(token)).await.map_err(LockRunError::Lost),
+            Ok(()) => holding.guard(|| HELD.scope(held, work(token))).await.map_err(LockRunError::Lost),
             Err(error) => Err(error.into()),
         };
         release.run().await;
@@ -67,14 +81,15 @@ impl Failover {
         let (path, end) = (format!("/v1/locks/{}", segment(&name)?), boot_time().saturating_add(options.wait));
         // With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
         let (holder, request) = (options.holder, Some(format!("{:032x}", rand::random::<u128>())));
-        let mut request = LockRequest { holder, lease_ms: options.lease.as_millis() as u64, wait_ms: 0, request };
+        let request = LockRequest { holder, lease_ms: options.lease.as_millis() as u64, wait_ms: 0, request };
         loop {
             let asked = boot_time();
-            let wait = end.saturating_sub(asked).min(Duration::from_millis(WAIT_MS_MAX));
-            request.wait_ms = wait.as_millis() as u64;
-            let (path, body, caller) = (&path, &json!(request), &caller);
-            let ask = |client: Client| async move { client.wait_for::<LockGrant>(path, body, caller.clone()).await };
-            let answer = self.each(wait + DECISION_TIME, ask).await;
+            let (path, caller) = (&path, &caller);
+            let ask = |client: Client, wait_ms| {
+                let body = json!(LockRequest { wait_ms, ..request.clone() });
+                async move { client.wait_for::<LockGrant>(path, &body, caller.clone()).await }
+            };
+            let answer = self.waiting(end, ask).await;
             match answer {
                 Ok(LockGrant { token, .. }) => return Ok((token, asked, Undo::of(self.release(name, token)))),
                 Err(error) if caller.has_left() || boot_time() >= end => return Err(error),

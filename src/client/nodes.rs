@@ -99,7 +99,7 @@ impl Nodes {
         if *self.is_closed.borrow() {
             return Err(SessionError::Unavailable("the session is closed".to_owned()));
         }
-        let (mut node, mut failures) = (self.current(), Vec::new());
+        let (mut node, mut failures, start) = (self.current(), Vec::new(), Instant::now());
         loop {
             let error = match self.send(node, request, self.clock(), None).await.map_err(SessionError::from) {
                 Err(SessionError::OutcomeUnknown(cause)) if is_read(&request.method, &request.path) => {
@@ -114,7 +114,8 @@ impl Nodes {
             }
             failures.push(error);
             // Allow one extra attempt if the first got no answer. It may have used an idle connection that was broken.
-            if failures.len() < self.clients.len() + usize::from(!matches!(failures[0], SessionError::Refused(_))) {
+            let has_extra = !matches!(failures[0], SessionError::Refused(_)) && start.elapsed() < self.options.timeout;
+            if failures.len() < self.clients.len() + usize::from(has_extra) {
                 continue;
             }
             let is_any_behind = failures.iter().any(SessionError::is_behind);

@@ -66,6 +66,8 @@ resources! {
 
     /// The past states of documents. See `docs/data/history.md` for how to name times and documents.
     HistoryClient = history {
+        /// Tells up to which time the node has the writes of all members.
+        horizon -> Horizon = GET "/v1/horizon";
         /// Returns a page of the documents that differ. The page starts after the given name.
         diff(documents: &str, from: &str, to: &str, after: Option<String>) -> Diff
             = GET "/v1/diff" json!({ "documents": documents, "from": from, "to": to, "after": after, "limit": 1_000 });
@@ -203,6 +205,8 @@ resources! {
         create[id](spec: &TaskSpec) -> Receipt = POST "/v1/tasks/{id}" spec;
         /// Reads a task.
         get[id] -> Task = GET "/v1/tasks/{id}";
+        /// Waits until one of several tasks has finished.
+        finished(awaited: &AwaitedTasks) -> FinishedTasks = POST "/v1/results" awaited;
         /// Returns a page of tasks. The page starts after the given id. `queue` and `state` are optional filters.
         list(queue: Option<String>, state: Option<String>, after: Option<String>) -> Tasks
             = GET "/v1/tasks" json!({ "queue": queue, "state": state, "after": after });

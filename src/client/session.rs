@@ -15,15 +15,12 @@ use serde_json::{Map, Value, json};
 
 use super::address::{Address, encode, path, query, segment};
 use super::nodes::{Nodes, Request};
+use super::results::Results;
 use super::subscription::{changes, events};
 use super::writes::Writes;
 use super::{
     Answer, Backoff, Body, Change, Client, Pending, Priority, RequestOptions, SessionError, Subscription, WriteOptions,
 };
-
-/// The first and the longest pause between two looks at a task.
-const LOOK_FIRST: Duration = Duration::from_millis(5);
-const LOOK_MAX: Duration = Duration::from_millis(250);
 
 /// The limits and timeouts of a [`Session`].
 #[derive(Debug, Clone, Copy)]
@@ -54,6 +51,7 @@ impl Default for SessionOptions {
 pub struct Session {
     nodes: Arc<Nodes>,
     writes: Writes,
+    results: Results,
     pub(super) priority: Priority,
 }
 
@@ -61,7 +59,12 @@ impl Client {
     /// Starts a session with the nodes of this client. Call it inside a Tokio runtime.
     pub fn session(&self, options: SessionOptions) -> Session {
         let nodes = Arc::new(Nodes::new(self.for_each_node(), options));
-        Session { writes: Writes::start(nodes.clone()), nodes, priority: Priority::Normal }
+        Session {
+            writes: Writes::start(nodes.clone()),
+            results: Results::start(nodes.clone()),
+            nodes,
+            priority: Priority::Normal,
+        }
     }
 }
 
@@ -145,18 +148,10 @@ impl Session {
     }
 
     /// Waits until a task is done, has failed for good, or is cancelled, also through an outage. Check its `state`.
+    ///
+    /// It also waits for a task that has not reached the node, and so for a wrong id. Drop the future to stop waiting.
     pub async fn finished_task(&self, id: &str) -> Result<Task, SessionError> {
-        let request = Request::get(format!("/v1/tasks/{}", segment(id)?));
-        let (mut retry, mut pause) = (self.nodes.retry(), LOOK_FIRST);
-        loop {
-            match self.nodes.ask(&request).await.and_then(|answer| parse::<Task>(&answer)) {
-                Ok(task) if task.state.is_finished() => return Ok(task),
-                Ok(_) => tokio::time::sleep(pause).await,
-                Err(error) if *self.nodes.is_closed.borrow() => return Err(error),
-                Err(error) => retry.after(error, &self.nodes.session_clock).await?,
-            }
-            pause = pause.mul_f64(1.5).min(LOOK_MAX);
-        }
+        self.results.wait_for(id).await
     }
 
     /// Cancels a pending task at once. A worker that has the task learns of it at its next renewal.
@@ -223,7 +218,7 @@ impl Session {
     }
 }
 
-fn parse<T: DeserializeOwned>(answer: &Answer) -> Result<T, SessionError> {
+pub(super) fn parse<T: DeserializeOwned>(answer: &Answer) -> Result<T, SessionError> {
     let malformed = |error| SessionError::Invalid(format!("cannot understand the answer: {error}"));
     serde_json::from_slice(&answer.body).map_err(malformed)
 }

@@ -9,6 +9,13 @@ use serde_json::{Map, Value};
 
 use super::{Time, present};
 
+/// The time up to which a node has the writes of all members.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Horizon {
+    /// How long before the request that time was, in milliseconds. Null if the node has not heard of some member.
+    pub lag_ms: Option<u64>,
+}
+
 /// The time that stands for the live state.
 pub const NOW: &str = "now";
 

@@ -93,6 +93,31 @@ fn yes() -> bool {
     true
 }
 
+/// One request can wait for this many tasks.
+pub const AWAITED_TASKS_MAX: usize = 1_000;
+
+/// Waits until one of several tasks is done, has failed for good, or is cancelled.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AwaitedTasks {
+    /// The ids of the tasks. One that the node does not know counts as unfinished, because it may still arrive.
+    #[schemars(length(min = 1, max = 1_000))]
+    pub ids: Vec<String>,
+    /// The maximum time to wait.
+    #[serde(default)]
+    #[schemars(range(max = 30_000))]
+    pub wait_ms: u64,
+}
+
+/// The awaited tasks that have finished. It is empty if the wait has ended first.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct FinishedTasks {
+    /// The finished tasks, up to about 1 MiB. Ask again for the others.
+    pub items: Vec<Task>,
+    /// The problem of each id that is malformed, or that the token may not read.
+    pub refused: BTreeMap<String, Value>,
+}
+
 /// A new task in a queue.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TaskPushed {

@@ -22,7 +22,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// The observer tries again later if a node does not answer within this time.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// These requests change nothing, although their method is not GET.
-const QUESTIONS: [&str; 6] = ["/v1/chaos/", "/v1/nearest/", "/similar", "/lookup", "/v1/policies/", "/v1/advisor/"];
+const QUESTIONS: [&str; 7] =
+    ["/v1/results", "/v1/chaos/", "/v1/nearest/", "/similar", "/lookup", "/v1/policies/", "/v1/advisor/"];
 
 #[derive(Debug)]
 pub struct Observer<'a> {

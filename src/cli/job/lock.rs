@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::Args;
 use folkmoot_client::{Client, DECISION_TIME, Failover, Holding, Leased};
+use folkmoot_contract::LockRequest;
 use folkmoot_contract::boot_clock::boot_time;
-use folkmoot_contract::{LockRequest, WAIT_MS_MAX};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::runs::{RunState, parse_period};
 use folkmoot_terminal::children::processes::{has_terminal, is_in_foreground};
@@ -139,12 +139,11 @@ impl<'a> Runner<'a> {
 
     async fn acquire(&self) -> Result<Holding<'a>, folkmoot_client::Error> {
         let (nodes, name, lease) = (self.nodes, self.args.name.as_str(), self.args.lease);
+        // All attempts with an unknown outcome have the same id, so that they get the same grant.
+        let new_id = || format!("{:032x}", rand::random::<u128>());
+        let (mut id, lease_ms) = (new_id(), lease.as_millis() as u64);
         loop {
-            // All attempts with an unknown outcome have the same id, so that they get the same grant.
-            let id = format!("{:032x}", rand::random::<u128>());
-            let wait = || self.wait_until.saturating_sub(boot_time()).min(Duration::from_millis(WAIT_MS_MAX));
-            let acquire = |client: Client| {
-                let (lease_ms, wait_ms) = (lease.as_millis() as u64, wait().as_millis() as u64);
+            let acquire = |client: Client, wait_ms| {
                 let request = LockRequest { holder: self.holder.clone(), lease_ms, wait_ms, request: Some(id.clone()) };
                 async move {
                     let asked = boot_time();
@@ -152,8 +151,10 @@ impl<'a> Runner<'a> {
                     Ok::<_, folkmoot_client::Error>(Holding::new(nodes, Leased::Lock, name, token, asked, lease))
                 }
             };
-            match nodes.until(self.wait_until, wait() + DECISION_TIME, acquire).await {
-                Err(error) if error.status() == Some(423) && boot_time() < self.wait_until => {}
+            let answer = nodes.waiting(self.wait_until, acquire).await;
+            match answer {
+                Err(error) if error.is_temporary() && boot_time() < self.wait_until => nodes.pause().await,
+                Err(error) if error.status() == Some(423) && boot_time() < self.wait_until => id = new_id(),
                 answer => return answer,
             }
         }

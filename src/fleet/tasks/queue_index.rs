@@ -102,6 +102,11 @@ struct IndexedQueue {
 }
 
 impl QueueIndex {
+    /// True if the index has this task, and it is done, failed or cancelled.
+    pub fn is_finished(&self, id: &str) -> bool {
+        self.tasks.get(id).is_some_and(|task| task.state.is_finished())
+    }
+
     /// Applies the changes since the last call.
     pub fn look<H: Host>(&mut self, host: &H) {
         let prefix = format!("{COLLECTION}/");

@@ -1,7 +1,7 @@
 //! `/v1/history`, `/v1/diff`, `/v1/restore` and the parameter `at`: past states of documents.
 
 use folkmoot_contract::{
-    Diff, Document, Findings, History, Listing, RecentChanges, RestoreReport, RestoreRequest, Role, Time,
+    Diff, Document, Findings, History, Horizon, Listing, RecentChanges, RestoreReport, RestoreRequest, Role, Time,
 };
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use folkmoot_core::history::archive::Selection;
@@ -60,6 +60,10 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .takes(&[&DOCUMENTS, &FROM, &AFTER_CHANGE, &LIMIT])
         .problems(OF_THE_PAST);
+    api.on("GET /v1/horizon", "readHorizon", horizon).needs(Role::Read, Subject::Nothing).description(
+        "Tells up to which time this node has the writes of all members. Before you delete data that looks unused, \
+         subtract `lag_ms` from its age. The node asks the members first, which takes up to 7 s.",
+    );
     api.on("POST /v1/restore", "restoreDocuments", restore)
         .needs(Role::Write, Subject::Handler)
         .description(
@@ -69,6 +73,11 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .may_take(RestoreRequest::TIME_MAX)
         .problems_of(&[OF_THE_PAST, OF_WRITES, &[Kind::UnreliableTime, Kind::NotFound]]);
+}
+
+async fn horizon(req: ApiRequest) -> HandlerResult<Horizon> {
+    req.wait_for_others().await?;
+    Ok(Horizon { lag_ms: req.node.history().horizon().await.map(|lag| lag.as_millis() as u64) })
 }
 
 pub(crate) fn moment(req: &ApiRequest, parameter: &Parameter) -> HandlerResult<Option<Moment>> {

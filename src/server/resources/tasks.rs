@@ -1,10 +1,12 @@
 //! `/v1/tasks` and `/v1/queues`: manages tasks. A task has one worker at a time.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use folkmoot_contract::{
-    FencingToken, Queue, QueueClaim, QueueClaimRequest, QueueRetried, QueueRetry, Queues, Role, TaskClaim,
-    TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress, TaskPushed, TaskRenewed, TaskResult, Tasks,
+    AWAITED_TASKS_MAX, AwaitedTasks, FencingToken, FinishedTasks, Queue, QueueClaim, QueueClaimRequest, QueueRetried,
+    QueueRetry, Queues, Role, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress, TaskPushed,
+    TaskRenewed, TaskResult, Tasks,
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::leases::LockError;
@@ -19,7 +21,7 @@ use folkmoot_node::{Claim, DecideError, Receipt, note_worker};
 
 use super::locks::left_ms;
 use super::waits::{WAIT, withdrawn};
-use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
+use crate::http::operation::{ApiRequest, HandlerResult, OnlyRead, Operations, Raw, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
@@ -34,6 +36,8 @@ const DECIDES: &[&[Kind]] = &[
 
 /// While a claim waits, the node checks this often whether a heartbeat of the worker is due.
 const CONTACT_EVERY: Duration = Duration::from_secs(1);
+/// An answer with finished tasks ends when it has this size.
+const FINISHED_BYTES_MAX: usize = 1 << 20;
 
 static PREFIX: Parameter = Parameter::text("prefix", ID_BYTES_MAX, "Only tasks whose id starts with this text.");
 static QUEUE: Parameter = Parameter::text("queue", NAME_MAX, "Only tasks of this queue.");
@@ -52,6 +56,16 @@ pub(crate) fn operations(api: &mut Operations) {
         .needs(Role::Read, Subject::Item(tasks::COLLECTION))
         .description("Shows a task: its state, as a quorum decided it, and its data.")
         .problems(&[Kind::NotFound]);
+    api.on("POST /v1/results", "awaitTasks", finished)
+        .needs(Role::Read, Subject::Handler)
+        .needs_no_key()
+        .description(
+            "Waits until one of up to 1,000 tasks is done, has failed for good, or is cancelled, for at most \
+             `wait_ms`. The request changes nothing.",
+        )
+        .headers(&[WAIT])
+        .gives::<FinishedTasks>()
+        .problems(&[Kind::ShuttingDown]);
     api.on("POST /v1/tasks/{id}", "createTask", create)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
@@ -160,6 +174,43 @@ async fn list(req: ApiRequest) -> HandlerResult<Tasks> {
 
 async fn read(req: ApiRequest) -> HandlerResult<Task> {
     Ok(req.node.tasks().get(req.name())?)
+}
+
+async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) -> HandlerResult {
+    if !(1..=AWAITED_TASKS_MAX).contains(&ids.len()) {
+        return Err(Problem::new(Kind::BadJson, format!("give 1 to {AWAITED_TASKS_MAX} `ids` in each request")));
+    }
+    // The waits of a whole program share this request, so one bad id must not fail the others.
+    let (mut allowed, mut refused) = (BTreeSet::new(), BTreeMap::new());
+    for id in ids {
+        match address(&id).map_err(Problem::from).and_then(|it| req.caller.check_document(it.as_str())) {
+            Ok(()) => _ = allowed.insert(id),
+            Err(problem) => {
+                _ = refused.insert(id, serde_json::from_str(&problem.body("/v1/results")).unwrap_or_default())
+            }
+        }
+    }
+    let (tasks, withdrawn) = (req.node.tasks(), withdrawn(&req));
+    let wait = req.wait(if refused.is_empty() { wait_ms } else { 0 }).await?;
+    let ids = tokio::select! {
+        biased;
+        () = req.node.stopping() => return Err(Problem::new(Kind::ShuttingDown, "this node stops: ask another one")),
+        ids = tasks.finished(&allowed) => ids?,
+        () = tokio::time::sleep(wait) => Vec::new(),
+        () = withdrawn => Vec::new(),
+    };
+    req.caller.check_current(&req.node)?;
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    for task in ids.iter().filter_map(|id| tasks.get(id).ok()).filter(|task| task.state.is_finished()) {
+        bytes += serde_json::to_vec(&task).map_or(0, |text| text.len());
+        items.push(task);
+        if bytes >= FINISHED_BYTES_MAX {
+            break;
+        }
+    }
+    let mut answer = answer(&req.clock_now(), &FinishedTasks { items, refused });
+    answer.0.extensions_mut().insert(OnlyRead);
+    Ok(answer)
 }
 
 async fn create(req: ApiRequest, spec: TaskSpec) -> HandlerResult<Receipt> {

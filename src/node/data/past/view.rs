@@ -14,8 +14,23 @@ use crate::runtime::shared::block_in_place;
 
 /// The maximum time that a read waits for the disk, and then for missing ops.
 const READ_WAIT: Duration = Duration::from_secs(2);
+/// The maximum time that [`History::horizon`] waits for a node that has just started to catch up.
+const START_WAIT: Duration = Duration::from_secs(5);
 
 impl History {
+    /// Asks the reachable members, and returns how far before this call the writes of all members are complete at this
+    /// node. A program that deletes unused data must measure ages at that time, because a later use may still arrive.
+    /// `None` if the node has not heard of some member since its start.
+    pub async fn horizon(&self) -> Option<Duration> {
+        let (inner, asked_ms) = (&self.node.inner, self.node.inner.now().wall_ms);
+        inner.wait_until(START_WAIT, || inner.replica.read().membership().synced(inner.now()).is_some()).await;
+        self.catch_up_with_members(HybridTime::end_of_ms(asked_ms), READ_WAIT).await;
+        let replica = inner.replica.read_intact().ok()?;
+        let others = replica.members().present().filter(|member| *member != inner.id.node);
+        let heard_ms = others.map(|member| replica.clock_reports().heard_until(&member).ms()).fold(asked_ms, u64::min);
+        (heard_ms > 0 && replica.membership().has_data()).then(|| Duration::from_millis(asked_ms - heard_ms))
+    }
+
     /// Starts the history with the present state. After a restore, no peer has the ops that led to this state.
     pub(crate) async fn begin(&self) {
         let (inner, archive) = (&self.node.inner, &self.node.inner.effects.history.archive);

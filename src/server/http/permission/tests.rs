@@ -23,7 +23,7 @@ const READ: &str = "issueTicket withdrawWait listServices readService listServic
     readConflict readLedger readLock listLocks listVms readVm listTasks readTask listQueues readQueue listAgents \
     readAgent listMessages listWorkers readWorker assignWork listCapacity readCapacity listKnowledge \
     similarKnowledge findNearest reviewMemory openSocket mcp \
-    listChanges summarizeVms listInbox";
+    awaitTasks readHorizon listChanges summarizeVms listInbox";
 const WRITE: &str = "addService removeService registerInstance removeInstance heartbeatInstance \
     postMessage acknowledgeMessages \
     invalidateCache invalidateTool storeCacheEntry lookUpCacheEntry renewCacheLease \
@@ -43,7 +43,7 @@ const CLUSTER: &str = "readCluster readLag readTrends listPeers readVoters listA
 /// These operations use no documents, or their handlers check the documents.
 const ANY_SCOPE: &str = "issueTicket metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
     importDocuments diffDocuments restoreDocuments listConflicts readConflict resolveConflict readLedger listLocks \
-    withdrawWait reviewMemory listChanges postMessage listMessages listInbox acknowledgeMessages \
+    awaitTasks readHorizon withdrawWait reviewMemory listChanges postMessage listMessages listInbox acknowledgeMessages \
     listInstances listInstanceEvents listServiceTargets registerInstance removeInstance heartbeatInstance";
 
 /// The lowest role that may call an operation. `None` if it is public.
