@@ -7,7 +7,7 @@ use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{QueueClaim, QueueClaimRequest, TaskClaim, TaskFailure, TaskGivenBack, TaskResult};
 use futures_util::FutureExt;
 use serde_json::Value;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::waits::Undo;
 use super::{Client, DECISION_TIME, Error, Failover, Holding, Leased};
@@ -16,6 +16,8 @@ use super::{Client, DECISION_TIME, Error, Failover, Holding, Leased};
 const CLAIM_WAIT: Duration = Duration::from_secs(1);
 /// After a stop, the handler has this time to finish. Docker kills a program after 10 s.
 const FINISH_TIME: Duration = Duration::from_secs(5);
+/// The stop of a service also ends the subprocesses of the handler. Its error can come this long before the stop.
+const STOP_LAG: Duration = Duration::from_millis(50);
 /// After a stop, the worker waits this long for a node that takes its last report.
 const REPORT_TIME: Duration = Duration::from_secs(45);
 /// A worker reports at most this many characters of an error. Each takes up to 4 bytes.
@@ -66,7 +68,8 @@ impl Failover {
     /// or a panic fails the attempt. Its future is dropped if the task is cancelled or the lease is lost.
     ///
     /// After `stop` has completed, the handler has 5 s to finish. Then the worker gives the task back, and that attempt
-    /// does not count. If you drop the future instead, a task in the background gives the task back at once.
+    /// does not count. Nor does one that fails meanwhile. If you drop the future instead, a task in the background gives
+    /// the task back at once.
     pub async fn work<F: Future<Output = Result<Value, AttemptFailed>>>(
         &self,
         queue: &str,
@@ -82,11 +85,16 @@ impl Failover {
             let report = |report| Undo::of(self.clone().report(id.clone(), token, report));
             let give_back = report(Report::GivenBack { cancelled: false });
             let holding = Holding::new(self, Leased::Task, &id, token, asked, options.lease);
-            let outcome = tokio::select! {
+            let mut outcome = tokio::select! {
                 biased;
                 outcome = attempt(holding, || handler(claim)) => outcome,
                 () = stop.clone().then(|()| sleep(FINISH_TIME)) => Report::GivenBack { cancelled: false },
             };
+            if matches!(outcome, Report::Failed(AttemptFailed { retry: true, .. }))
+                && timeout(STOP_LAG, stop.clone()).await.is_ok()
+            {
+                outcome = Report::GivenBack { cancelled: false };
+            }
             give_back.forget();
             tokio::select! {
                 biased;

@@ -30,6 +30,10 @@ const JOBS_MAX: i64 = 64;
 const CLAIM_WAIT: Duration = Duration::from_millis(500);
 /// The time to read the rest of the output. A process outside the command may keep the pipe open.
 const OUTPUT_WAIT: Duration = Duration::from_secs(1);
+/// The stop of a service can end a command this long before the worker sees its own signal.
+const STOP_LAG: Duration = Duration::from_millis(50);
+/// The same, if the exit status shows a signal. That is rare, so a longer wait costs little.
+const SIGNAL_LAG: Duration = Duration::from_secs(1);
 
 /// Run a command for each task of a queue
 ///
@@ -43,6 +47,7 @@ Examples:
   folkmoot queue work mail --jobs 4 --until-empty -- ./send.sh
 
 After SIGTERM or Ctrl-C, the worker finishes its tasks and exits.
+It gives back those that fail meanwhile.
 After a second signal, it stops the commands and gives their tasks back.
 After `folkmoot worker drain`, it finishes its tasks and waits. With --until-empty, it then exits
 with 4 if tasks are pending.
@@ -195,6 +200,9 @@ impl Worker {
         let (ended, result) = match holding.refresh().await.is_ok() && self.stage() == Stage::Working {
             false => (Ended::GivenBack, Ok(())),
             true => match self.run_command(task, &holding, &mut captured).await {
+                Ok(outcome) if !holding.is_cancelled() && self.has_failed_in_stop(&outcome.ending).await => {
+                    (Ended::GivenBack, Ok(()))
+                }
                 Ok(outcome) => self.evaluate(&outcome, &holding, &captured),
                 Err(error) => (Ended::GivenBack, Err(error)),
             },
@@ -254,6 +262,17 @@ impl Worker {
             }
             Either::Right(((), run)) => run.await,
         }
+    }
+
+    /// By default, systemd sends SIGTERM to each process of a service. That must not use up an attempt.
+    async fn has_failed_in_stop(&self, ending: &Ending) -> bool {
+        let lag = match ending {
+            Ending::Exited(code) if self.args.no_retry_on.contains(code) => return false,
+            Ending::Signalled(_) | Ending::Exited(128..) => SIGNAL_LAG.min(self.args.lease / 10),
+            Ending::Exited(1..) => STOP_LAG,
+            _ => return false,
+        };
+        tokio::time::timeout(lag, self.stage.subscribe().wait_for(|stage| *stage != Stage::Working)).await.is_ok()
     }
 
     /// Returns the report for the task, and the error if the worker cannot go on.

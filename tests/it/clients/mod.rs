@@ -4,3 +4,4 @@ pub mod conformance;
 pub mod python;
 pub mod repeats;
 pub mod two_agents;
+pub mod waits;

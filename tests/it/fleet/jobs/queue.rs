@@ -83,6 +83,24 @@ async fn a_worker_stops_a_cancelled_task_and_finishes_the_others_until_a_second_
 }
 
 #[tokio::test]
+async fn a_stop_of_all_processes_uses_up_no_attempt() {
+    let cluster = Cluster::start(1).await;
+    let (node, dir) = (&cluster[0], cluster.dir());
+    let mut worker = Background::start(node, dir, "queue work q --jobs 2", RUNS_PAYLOAD);
+    for (id, trap) in [("killed", "-"), ("exits", "'exit 1'")] {
+        let script = format!("trap {trap} TERM; echo > {id}; until [ -e stop ]; do sleep 0.05; done; kill 0");
+        create(node, id, &script).await;
+        line_in(dir.join(id)).await;
+    }
+    worker.signal(Signal::TERM);
+    std::fs::write(dir.join("stop"), "").unwrap();
+    worker.ended().await.ok();
+    for id in ["killed", "exits"] {
+        assert_eq!(outcome(node, id).await, json!(["pending", 0, null]), "{id}");
+    }
+}
+
+#[tokio::test]
 async fn a_job_goes_on_while_another_job_waits_for_a_reader_of_stdout() {
     let cluster = Cluster::start(1).await;
     let (node, dir) = (&cluster[0], cluster.dir());

@@ -1,0 +1,106 @@
+//! Waiting for tasks and locks, in Rust and on the command line.
+
+use std::time::Duration;
+
+use folkmoot_client::{
+    AttemptFailed, Client, LockOptions, LockRunError, ProblemKind, SessionError, SessionOptions, WorkOptions,
+};
+use folkmoot_contract::base::task_state::TaskState;
+use serde_json::{Value, json};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use crate::harness::{Cluster, Http, LIMIT};
+
+async fn create_cancelled(http: &Http, id: &str) {
+    http.post(&format!("/v1/tasks/{id}"), json!({})).await.ok();
+    http.post(&format!("/v1/tasks/{id}/cancel"), Value::Null).await.ok();
+}
+
+async fn secret(http: &Http, role: &str, scope: &str) -> String {
+    let issued = http.post("/v1/tokens", json!({ "name": role, "role": role, "collections": [scope] })).await.ok();
+    issued["secret"].as_str().unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn many_waits_for_tasks_that_come_later_share_a_few_requests() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let client = Client::new(&http.base).unwrap().with_token(&secret(http, "read", "tasks/t*").await).unwrap();
+    let session = client.session(SessionOptions::default());
+    let wait = |id: String| {
+        let session = session.clone();
+        tokio::spawn(async move { timeout(LIMIT, session.finished_task(&id)).await.unwrap() })
+    };
+    let mut waits = Vec::from_iter((0..1_500).map(|n| wait(format!("t{n:04}"))));
+    create_cancelled(http, "hidden").await;
+    assert_eq!(wait("hidden".to_owned()).await.unwrap().unwrap_err().kind(), Some(ProblemKind::Forbidden));
+    sleep(Duration::from_secs(2)).await;
+    assert!(http.metric_where("folkmoot_http_requests_total", "/v1/results").await < 20.0);
+    for n in [1_499, 0] {
+        create_cancelled(http, &format!("t{n:04}")).await;
+        assert_eq!(waits.remove(n).await.unwrap().unwrap().state, TaskState::Cancelled);
+    }
+    session.close().await;
+    assert!(matches!(waits.remove(0).await.unwrap(), Err(SessionError::Unavailable(_))));
+}
+
+#[tokio::test]
+async fn a_command_waits_for_a_task() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    assert!(node.cli(&["task", "show", "t", "--wait=100ms"]).await.failed(4).contains("has not finished"));
+    let (shown, ()) = tokio::join!(node.cli(&["task", "show", "t", "--wait=1h"]), create_cancelled(&node.http, "t"));
+    assert_eq!(shown.json()["state"], "cancelled");
+}
+
+#[tokio::test]
+async fn only_the_token_that_began_a_wait_ends_it() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let [owner, stranger] =
+        [secret(http, "write", "tasks").await, secret(http, "read", "other").await].map(|it| format!("Bearer {it}"));
+    let headers = [("authorization", owner.as_str()), ("folkmoot-wait", "w")];
+    let claim = json!({ "worker": "ash", "lease_ms": 9_000, "wait_ms": 30_000 });
+    let mut waiting = std::pin::pin!(http.ask("POST", "/v1/queues/q/claim", &headers, claim));
+    for (token, attempts, expected) in [(&stranger, 10, false), (&owner, 100, true)] {
+        let mut has_ended = false;
+        for _ in 0..attempts {
+            http.ask("DELETE", "/v1/waits/w", &[("authorization", token.as_str())], Value::Null).await.ok();
+            has_ended = has_ended || timeout(Duration::from_millis(100), &mut waiting).await.is_ok();
+        }
+        assert_eq!(has_ended, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_lock_does_not_wait_for_itself() {
+    let cluster = Cluster::start(1).await;
+    let (nodes, options) = (Client::new(&cluster[0].http.base).unwrap().failover(), LockOptions::of("ash"));
+    let nested = nodes.lock("a", &options, |_| nodes.lock("b", &options, |_| nodes.lock("a", &options, |_| async {})));
+    assert!(matches!(timeout(LIMIT, nested).await, Ok(Ok(Ok(Err(LockRunError::Nested(_)))))));
+}
+
+#[tokio::test]
+async fn the_wait_for_a_lock_ends_at_a_frozen_node() {
+    let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let nodes = Client::new(&frozen.local_addr().unwrap().to_string()).unwrap().failover();
+    let options = LockOptions { wait: Duration::ZERO, ..LockOptions::of("ash") };
+    let error = timeout(LIMIT, nodes.lock("a", &options, |_| async {})).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("it hangs"), "{error}");
+}
+
+#[tokio::test]
+async fn an_attempt_that_fails_during_a_stop_does_not_count() {
+    let cluster = Cluster::start(1).await;
+    let (http, stop) = (&cluster[0].http, Notify::new());
+    http.post("/v1/tasks/t", json!({ "max_attempts": 1 })).await.ok();
+    let handler = |_| async {
+        stop.notify_one();
+        Err(AttemptFailed { error: "the subprocess got SIGTERM".to_owned(), retry: true })
+    };
+    let nodes = Client::new(&http.base).unwrap().failover();
+    nodes.work("default", &WorkOptions::of("ash"), stop.notified(), handler).await.unwrap();
+    let task = http.get("/v1/tasks/t").await.ok();
+    assert_eq!(json!([task["state"], task["attempt"]]), json!(["pending", 0]));
+}
