@@ -22,9 +22,10 @@ from langgraph.graph import START, StateGraph
 from langgraph.types import Command, Send, interrupt
 
 import folkmoot
-from folkmoot.langgraph import FolkmootSaver
+from folkmoot.langgraph import FolkmootSaver, FolkmootStore
 from folkmoot.langgraph import saver as saver_module
 from folkmoot.langgraph import threads
+from folkmoot.testing import Cluster
 
 THREAD: RunnableConfig = {"configurable": {"thread_id": ".."}}
 
@@ -185,3 +186,41 @@ def test_expired_threads_are_deleted_without_a_call(nodes: list[str]) -> None:
         assert list(client.find("swept"))
         with FolkmootSaver(client, collection="swept", ttl={"default_ttl": 0.002}):
             until(lambda: not list(client.find("swept")))
+
+
+@pytest.mark.parametrize("user", [0, 1])
+def test_a_host_deletes_nothing_that_an_unreachable_host_may_use(user: int) -> None:
+    with Cluster(2) as cluster:
+        here, there = cluster.nodes[user], cluster.nodes[1 - user]
+        chat, file = step(lambda _: {"steps": ["turn"]}, FolkmootSaver(here)), random.randbytes(9_000)
+        chat.invoke({"file": file}, THREAD)
+        start, store = time.time(), FolkmootStore(there)
+        chat.invoke({"steps": []}, THREAD)
+        cluster.settle()
+        with cluster.partition(there):
+            # Both expire after the cut, as far as `there` knows.
+            ttl: Any = {"default_ttl": (time.time() - start) / 60, "sweep_interval_minutes": None}
+            saver = FolkmootSaver(there, ttl=ttl)
+            store.put(("notes",), "a", {}, ttl=0.001)
+            time.sleep(time.time() - start + 0.1)
+            chat.invoke({"steps": []}, THREAD)
+            assert (saver.sweep_ttl(), store.sweep_ttl()) == (0, 0) and list(saver.list(THREAD))
+        cluster.settle()
+        assert chat.get_state(THREAD).values == {"file": file, "steps": ["turn"] * 3}
+        until(saver.sweep_ttl)
+        until(store.sweep_ttl)
+
+
+def test_reads_on_both_sides_of_a_cut_succeed_and_make_no_conflicts() -> None:
+    with Cluster(2) as cluster:
+        chats = [graph(FolkmootSaver(it, ttl={"default_ttl": 60}, durability="replicas:2")) for it in cluster.nodes]
+        stores = [FolkmootStore(it, ttl={"default_ttl": 60}) for it in cluster.nodes]
+        chats[0].invoke({"steps": []}, THREAD)
+        stores[0].put(("notes",), "a", {})
+        cluster.settle()
+        with cluster.partition(cluster.nodes[0]):
+            for chat, store in [*zip(chats, stores)] * 3:
+                assert chat.get_state(THREAD).values["steps"] == ["plan"] and store.get(("notes",), "a")
+        cluster.assert_no_conflicts()
+        for name in ("langgraph-threads/=../r", "langgraph/notes/=a"):
+            assert (renewed := cluster.nodes[0].get(name)) and len(renewed.fields["read_at"]) == 2

@@ -1,6 +1,7 @@
 """The client of a store or a checkpointer. It runs in the loop of `runner`, so any thread and any loop can use it."""
 
 import asyncio
+import math
 import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -70,6 +71,16 @@ class Connected:
 
     async def __aexit__(self, *_: object) -> None:
         await asyncio.to_thread(self.close)
+
+
+async def lag_of(client: AsyncClient) -> float:
+    """The seconds for which the node may lack the writes of another host, which could have used what looks expired."""
+    try:
+        lag_ms: int | None = (await client.request("GET", "/v1/horizon"))["lag_ms"]
+    except Refused as error:
+        log.warning("deleting no expired data, because the node is busy or needs an upgrade: %s", error)
+        lag_ms = None
+    return math.inf if lag_ms is None else lag_ms / 1000
 
 
 class Writer:

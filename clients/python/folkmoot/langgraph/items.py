@@ -14,12 +14,12 @@ from ..errors import FolkmootError, Refused
 from ..request import segment
 from ..retry import log
 from . import layout
-from .connection import Writer
+from .connection import Writer, lag_of
 
 # The limit of a node for the documents on one page, the results of one search, and the writes in one batch.
 PAGE_LEN_MAX = 1_000
 # A filter can have 1,024 bytes. The rest is for the expiry.
-IDS_BYTES_MAX = 880
+IDS_BYTES_MAX = 820
 # Fewer items of a namespace are read one by one, because a shared request visits all items between them.
 SHARED_GETS_MIN = 8
 # More reads at once would only wait at the node, which allows a token 64 searches.
@@ -82,7 +82,8 @@ class Items:
 
     async def sweep(self) -> int:
         """Deletes the expired items, unless somebody has renewed or replaced them meanwhile."""
-        deleted, where, after = 0, layout.is_expired(), None
+        horizon = max(time.time() - await lag_of(self._client), 0)
+        deleted, where, after = 0, f"!{layout.is_live(horizon)}", None
         while True:
             page = await self._page(where=where, select="id", limit=PAGE_LEN_MAX, after=after)
             deleted += await self._if_unchanged(page["items"], op="delete")
@@ -107,7 +108,8 @@ class Items:
     async def _renew(self, found: list[Found]) -> None:
         expiring = [it for it in found if it["fields"][SELECT]["ttl"] is not None]
         try:
-            await self._if_unchanged(expiring, op="patch", fields={"renewed_at": time.time()})
+            renewal = {"field": "read_at", "set": layout.renewal(time.time())}
+            await self._if_unchanged(expiring, op="patch", ops=[renewal])
         except FolkmootError as error:
             log.warning("cannot renew the items of %s: %s", self._collection, error)
 

@@ -3,11 +3,12 @@
 The item with the namespace `("users", "ada")` and the key `k` has the id `users/ada/=k`, and these fields:
 
     item        namespace, key, value, written_at, and ttl in seconds
-    renewed_at  the time of the last put or renewal, in seconds since 1970
+    renewed_at  the time of the last put, in seconds since 1970
+    read_at     the times of the last renewals
     embedding   a list of packed vectors, or null
 
-An item expires `ttl` after `renewed_at`. A renewal does not write a deadline, because it could be concurrent with a put
-that sets another `ttl`.
+An item expires `ttl` after the latest time. A renewal does not write a deadline, because it could be concurrent with a
+put that sets another `ttl`.
 """
 
 import functools
@@ -58,13 +59,15 @@ def arguments_of(document: Mapping[str, Any]) -> dict[str, Any]:
     return {"namespace": tuple(item["namespace"]), "key": item["key"], "value": item["value"], **times}
 
 
-def is_live() -> str:
-    """A filter for the items that have not expired."""
-    return f"(doc.item.ttl == null || doc.renewed_at + doc.item.ttl > {time.time():.3f})"
+def renewal(now: float) -> dict[str, bool]:
+    """The time is a key, because concurrent keys merge without a conflict. A renewal removes those that it has seen."""
+    return {f"{now:.3f}": True}
 
 
-def is_expired() -> str:
-    return f"doc.item.ttl != null && doc.renewed_at + doc.item.ttl <= {time.time():.3f}"
+def is_live(at: float | None = None) -> str:
+    """A filter for the items that have not expired by this time, or by now."""
+    end = f"+doc.item.ttl>{time.time() if at is None else at:.3f}"
+    return f"(doc.item.ttl==null||doc.renewed_at{end}||doc.read_at!=null&&doc.read_at.exists(t,double(t){end}))"
 
 
 def filter_of(wanted: Mapping[str, Any] | None) -> str:

@@ -144,7 +144,7 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         await arun(lambda: self._prune(thread_ids, strategy))
 
     def sweep_ttl(self) -> int:
-        """Deletes the expired threads, and returns their number. Reads never return an expired thread."""
+        """Deletes the expired threads, and returns their number. A thread stays while an absent host may use it."""
         return run(self._sweep)
 
     async def asweep_ttl(self) -> int:

@@ -3,9 +3,9 @@
     THREAD/c/NAMESPACE/CHECKPOINT               a checkpoint. Its id is inverted, so that the newest comes first
     THREAD/w/NAMESPACE/CHECKPOINT/TASK/SLOT     writes of a task
     THREAD/b/NAMESPACE/CHECKPOINT/HASH          a chunk of a large value, under the checkpoint that first needed it
-    THREAD/r                                    exists if a read has renewed the thread
+    THREAD/r                                    has `read_at`, if a read has renewed the thread
 
-All but the chunks have the field `used_at`, in seconds since 1970. A thread expires as a whole, after the latest one.
+Checkpoints and writes have `used_at`, in seconds since 1970. A thread expires as a whole, after its latest time.
 
 A record is written after its chunks, and deleted before them. Every node applies writes in this order. A checkpoint
 shares chunks only with its parent. So a prune, which keeps the newest checkpoint, cannot harm a running graph.
@@ -26,8 +26,8 @@ from ..errors import FolkmootError, Refused
 from ..request import segment
 from ..resources import pages
 from ..retry import log
-from .connection import Writer
-from .layout import part
+from .connection import Writer, lag_of
+from .layout import part, renewal
 
 # A list that grows rewrites its first and its last chunk. Smaller chunks would need more requests for a read.
 CHUNK_BYTES = 64 << 10
@@ -40,8 +40,8 @@ READS_MAX = 8
 Values = dict[str, tuple[str, bytes]]
 # It has `thread`, `ns`, `id` and `values`. A value is its type, and either its packed bytes or the names of its chunks.
 Record = dict[str, Any]
-# The time of the last use of each document, by its id. Chunks and the records of version 0.2 have None.
-Uses = dict[str, float | None]
+# The time of the last use of each document, by its id. Chunks and the records of version 0.2 have 0.
+Uses = dict[str, float]
 
 
 class Threads:
@@ -90,7 +90,7 @@ class Threads:
         return values
 
     async def delete(self, thread: str) -> None:
-        await self._delete_all(await self._ids(f"{_part(thread)}/"))
+        await self._delete(await self._ids(f"{_part(thread)}/"), self._durability)
 
     async def prune(self, thread: str, callers_of: Callable[[Values], Mapping[str, str]]) -> None:
         """Keeps the newest checkpoint of each namespace that can continue, and all that it needs.
@@ -120,53 +120,59 @@ class Threads:
                 limit = limits.get(ns, _inverted(newest.get("", "")))
                 if owner > limit and name not in needed and f"{ns}/{owner}" not in needed:
                     unused.append(id)
-            await self._delete(unused)
+            await self._delete(unused, self._durability)
 
     async def renew(self, thread: str) -> None:
         try:
             await self._renew(_part(thread))
-        except Refused as error:
+        except FolkmootError as error:
             log.warning("cannot renew the thread %s: %s", thread, error)
 
     async def expire(self, thread: str, ttl: float) -> bool:
         """Returns True if the thread has expired. Deletes it, so that a new conversation inherits nothing."""
-        async for uses in self._uses(f"{_part(thread)}/"):
-            if _has_expired(uses, ttl):
-                try:
-                    await self._delete_all(uses)
-                except Refused as error:
-                    log.warning("cannot delete the expired thread %s: %s", thread, error)
-                return True
-        return False
+        # Most threads that get here were renewed by a read, and need no question to the other members.
+        if not await self._unused(folder := _part(thread), time.time() - ttl):
+            return False
+        ids = await self._unused(folder, time.time() - ttl - await lag_of(self._client))
+        try:
+            await self._delete(ids, None)
+        except Refused as error:
+            log.warning("cannot delete the expired thread %s: %s", thread, error)
+        return bool(ids)
 
     async def sweep(self, ttl: float) -> int:
         """Deletes the expired threads, and returns their number. The time of a thread of version 0.2 starts now."""
-        count = 0
+        count, since = 0, time.time() - ttl - await lag_of(self._client)
         async for uses in self._uses(""):
             folder = next(iter(uses)).partition("/")[0]
             if not any(uses.values()):
                 await self._renew(folder)
-            elif _has_expired(uses, ttl):
-                # A graph may have used the thread while this sweep read its pages.
-                async for again in self._uses(f"{folder}/"):
-                    if _has_expired(again, ttl):
-                        await self._delete_all(again)
-                        count += 1
+            # A graph may have used the thread while this sweep read its pages.
+            elif max(uses.values()) <= since and (ids := await self._unused(folder, since)):
+                await self._delete(ids, None)
+                count += 1
         return count
+
+    async def _unused(self, folder: str, since: float) -> list[str]:
+        """The documents of a thread, unless it was used after this time."""
+        return [id async for uses in self._uses(f"{folder}/") if 0 < max(uses.values()) <= since for id in uses]
 
     async def _uses(self, prefix: str) -> AsyncIterator[Uses]:
         """Yields the documents of one thread at a time."""
         uses, folder = Uses(), ""
-        async for it in self._list(prefix, select="used_at", limit=1_000):
+        async for it in self._list(prefix, select="doc.used_at,doc.read_at", limit=1_000):
             if uses and not it["id"].startswith(folder):
                 yield uses
                 uses = {}
-            uses[it["id"]], folder = it["fields"]["used_at"], it["id"].partition("/")[0] + "/"
+            times = [it["fields"]["doc.used_at"] or 0, *map(float, it["fields"]["doc.read_at"] or ())]
+            uses[it["id"]], folder = max(times), it["id"].partition("/")[0] + "/"
         if uses:
             yield uses
 
     async def _renew(self, folder: str) -> None:
-        await self._writer.write([[self._write(f"{folder}/r", {"used_at": time.time()})]], self._durability)
+        """Skips the queue, where a read would wait behind the writes that need another node."""
+        write = self._write(f"{folder}/r", {"read_at": renewal(time.time())})
+        await self._client.request("POST", "/v1/batch", {"writes": [write]})
 
     async def _put(self, field: str, record: Record, documents: Mapping[str, Values], shared: Iterable[str]) -> None:
         packer = _Packer(_inverted(record["id"]), shared)
@@ -193,12 +199,10 @@ class Threads:
                 texts.append(chunk.fields["chunk"])
         return texts
 
-    async def _delete_all(self, ids: Iterable[str]) -> None:
-        await self._delete(sorted(ids, key=lambda id: "cwbr".find(id.split("/")[1])))
-
-    async def _delete(self, ids: Iterable[str]) -> None:
+    async def _delete(self, ids: Iterable[str], durability: str | None) -> None:
+        ids = sorted(ids, key=lambda id: "cwbr".find(id.split("/")[1]))
         # A delete alone would fail if somebody else has just deleted the document.
-        await self._writer.write([[self._write(id, {}), self._write(id, None)] for id in ids], self._durability)
+        await self._writer.write([[self._write(id, {}), self._write(id, None)] for id in ids], durability)
 
     def _write(self, id: str, fields: Mapping[str, Any] | None) -> dict[str, Any]:
         return {"op": "delete" if fields is None else "put", "collection": self._collection, "id": id, "fields": fields}
@@ -253,11 +257,6 @@ def _with_ancestors(newest: Record, records: dict[str, Record]) -> list[Record]:
     while (lacking := lacking - set(kept[-1]["values"])) and kept[-1]["parent"] in records:
         kept.append(records.pop(kept[-1]["parent"]))
     return kept
-
-
-def _has_expired(uses: Uses, ttl: float) -> bool:
-    times = [it for it in uses.values() if it]
-    return bool(times) and max(times) + ttl <= time.time()
 
 
 def _chunks_of(record: Record) -> list[str]:
