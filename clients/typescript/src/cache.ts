@@ -45,8 +45,7 @@ export class Waiters {
    * At the deadline, the caller continues without a place. Its lookup then does not wait.
    */
   async inTurn<T>(name: string, deadline: number, lookUp: () => Promise<T>, signal?: AbortSignal): Promise<T> {
-    // A timer fires at once if its time is too long.
-    const timer = scope([signal], Math.min(deadline - performance.now(), 2 ** 31 - 1));
+    const timer = scope([signal], deadline - performance.now());
     const late = new Promise((resolve) => timer.signal.addEventListener("abort", resolve));
     while (this.#running.has(name) || this.#running.size >= WAITING_MAX) {
       if (timer.signal.aborted) return lookUp();
@@ -97,13 +96,16 @@ export class Cache<V = unknown> {
    */
   async getOrCompute(key: string, compute: () => Promise<V>, options: ComputeOptions = {}): Promise<V> {
     checkOptions("getOrCompute", options, ["ttlMs", "tags", "replicate", "waitMs", "signal"]);
-    const { signal } = options;
-    const [entry, deadline] = [entryOf(key, options), performance.now() + (options.waitMs ?? 600_000)];
-    let answer = await this.#lookUp(key, 0, signal);
-    while (answer.state === "busy" && performance.now() < deadline) {
-      const lookUp = () => this.#waitFor(key, deadline, signal);
-      answer = await this.waiters.inTurn(`${this.#path}/${key}`, deadline, lookUp, signal);
-    }
+    const { waitMs = 600_000 } = options;
+    const [entry, deadline] = [entryOf(key, options), performance.now() + waitMs];
+    const answer = await this.nodes.within(waitMs, options.signal, async (signal) => {
+      let answer = await this.#lookUp(key, 0, signal);
+      while (answer.state === "busy" && performance.now() < deadline) {
+        const lookUp = () => this.#waitFor(key, deadline, signal);
+        answer = await this.waiters.inTurn(`${this.#path}/${key}`, deadline, lookUp, signal);
+      }
+      return answer;
+    });
     if (answer.state === "hit") return answer.value;
     if (answer.state !== "fill") return compute();
     return this.nodes.holders.hold(this.#fill(entry, { key, lease: answer.lease }, compute));

@@ -66,12 +66,13 @@ export class Client {
   constructor(options: ClientOptions = {}, platform = BROWSER) {
     checkOptions("new Client", options, OPTIONS);
     const { nodes = location.origin, queueMax = 1_000, failoverWaitMs = 5_000, timeoutMs = 45_000 } = options;
+    checkOptions("backoff", options.backoff ?? {}, ["firstMs", "factor", "maxMs"]);
     const { firstMs = 100, factor = 1.5, maxMs = 2_000 } = options.backoff ?? {};
     const warn = options.onWarning ?? ((message) => console.warn(`folkmoot: ${message}`));
     this.#nodes = new Nodes(platform, [nodes].flat(), options.token, { firstMs, factor, maxMs }, timeoutMs, warn);
     this.#session = new Session(failoverWaitMs, warn);
     this.#writes = new Writes(this.#nodes, this.#session, queueMax);
-    this.tasks = new Tasks(this, this.#nodes);
+    this.tasks = new Tasks(this, this.#nodes, this.#session);
     this.workers = new Workers(this, this.#nodes);
     this.vms = new Vms(this, this.#nodes);
     platform.attach?.(this.#nodes.closing.signal, this.#nodes.holders.stopping.signal);

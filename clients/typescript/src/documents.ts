@@ -63,7 +63,7 @@ export function pack(vector: Iterable<number>): string {
 }
 
 export function pathOf(name: string): string {
-  const [collection, ...id] = name.split("/");
+  const [collection, ...id] = typeof name === "string" ? name.split("/") : [];
   if (!collection || !id.join("/")) {
     throw new TypeError(`the name of a document is \`collection/id\`, such as \`vms/vm-1\`, and not "${name}"`);
   }

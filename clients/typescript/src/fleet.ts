@@ -1,18 +1,15 @@
 // Tasks, workers and VMs. The results are the objects of the HTTP API, which `/openapi.json` describes.
 
 import type { Client } from "./client.js";
-import { FolkmootError, TaskFailed, temporary } from "./errors.js";
-import { endsWithin } from "./holders.js";
+import { FolkmootError, TaskFailed } from "./errors.js";
 import { Lease } from "./leases.js";
 import { type Kind, Lock } from "./locks.js";
 import { type Nodes, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { type ApiObject, pages } from "./resources.js";
-import { scope, sleep } from "./retry.js";
+import { Results } from "./results.js";
+import type { Session } from "./retry.js";
 import { HOST, WORKER_DEFAULT } from "./tasks.js";
-
-/** The first and the longest pause between two looks at a task. */
-const [LOOK_MS_FIRST, LOOK_MS_MAX] = [5, 250];
 
 abstract class Resource {
   protected abstract path: string;
@@ -52,31 +49,24 @@ abstract class Resource {
 /** The tasks of all queues. */
 export class Tasks extends Resource {
   protected path = "/v1/tasks";
+  #results: Results;
+
+  constructor(client: Client, nodes: Nodes, session: Session) {
+    super(client, nodes);
+    this.#results = new Results(nodes, session);
+  }
 
   /**
    * Waits until the task is done, also through an outage, and returns its result.
+   * It also waits for a task that has not reached the node, and so for a wrong id.
    * Rejects with `TaskFailed` if it has failed for good or is cancelled, and with the reason of `signal`.
    */
   async result<R = unknown>(id: string, options: { signal?: AbortSignal } = {}): Promise<R> {
     checkOptions("result", options, ["signal"]);
-    const life = scope([this.nodes.closing.signal, options.signal]);
-    const retry = this.nodes.retry(life.signal);
-    try {
-      for (let pauseMs = LOOK_MS_FIRST; ; pauseMs = Math.min(pauseMs * 1.5, LOOK_MS_MAX)) {
-        const reading = this.get(id);
-        await endsWithin(reading, undefined, options.signal);
-        options.signal?.throwIfAborted();
-        const task = await reading.catch((error) => {
-          if (this.nodes.isClosed) throw error;
-          return retry.after(temporary(error));
-        });
-        if (task?.state === "done") return task.result;
-        if (task?.state === "failed" || task?.state === "cancelled") throw new TaskFailed(task);
-        await sleep(pauseMs, life.signal);
-      }
-    } finally {
-      life.abort();
-    }
+    segment(id);
+    const task = await this.#results.waitFor(id, options.signal);
+    if (task.state !== "done") throw new TaskFailed(task);
+    return task.result;
   }
 
   /** Cancels a pending task at once. A worker that has the task learns of it at its next renewal. */

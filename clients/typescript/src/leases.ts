@@ -3,15 +3,13 @@
 import { now, sleepUntil } from "./clock.js";
 import { FolkmootError } from "./errors.js";
 import { RELEASE_MS_MAX } from "./holders.js";
-import { type Nodes, request } from "./nodes.js";
+import { DECISION_MS, type Nodes, request } from "./nodes.js";
 import { scope } from "./retry.js";
 
 /** The client renews the lease when this share of it has passed. */
 const RENEW = 1 / 3;
 /** The handler must stop when this share of the lease has passed. It can clean up in the remaining time. */
 const STOP = 4 / 5;
-/** The time limit of one decision. A node waits 5 s for the voters, and then answers with an error. */
-export const DECISION_MS = 6_000;
 
 /**
  * The lease of a lock or task. A PUT to `path` renews it. `lost` turns a reason into an error.

@@ -3,8 +3,8 @@
 import { now } from "./clock.js";
 import { LockLost, OutcomeUnknown, Refused, Unavailable, temporary } from "./errors.js";
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
-import { DECISION_MS, Lease } from "./leases.js";
-import { type Nodes, WITHDRAWAL_WAIT_MS, randomHex, request, segment } from "./nodes.js";
+import { Lease } from "./leases.js";
+import { DECISION_MS, type Nodes, WITHDRAWAL_WAIT_MS, randomHex, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { scope } from "./retry.js";
 
@@ -28,6 +28,11 @@ const LOCK: Kind = {
   body: (holder = `client-${randomHex(4)}`) => ({ holder, request: randomHex(16) }),
   Lease,
 };
+
+/** The locks under which the current code was started. A browser cannot tell. */
+const hooks = globalThis.process?.getBuiltinModule?.("node:async_hooks");
+const outer = hooks && new hooks.AsyncLocalStorage<{ nodes: Nodes; path: string; lease: Lease }[]>();
+const stillHeld = () => outer?.getStore()?.filter(({ lease }) => !lease.outcome) ?? [];
 
 export interface LockOptions {
   /** The name that other users see. The default is random. */
@@ -66,6 +71,12 @@ export class Lock {
   async run<T>(handler: LockHandler<T>, options: LockOptions = {}): Promise<T> {
     checkOptions("run", options, ["holder", "leaseMs", "waitMs", "signal"]);
     const { holder, leaseMs = 30_000, waitMs = Infinity, signal } = options;
+    if (typeof handler !== "function") throw new TypeError("the handler must be a function that takes the token");
+    if (waitMs === Infinity && stillHeld().some(({ nodes, path }) => nodes === this.#nodes && path === this.#path)) {
+      const advice = "pass the outer token on. If the outer handler does not await this call, give it a `waitMs`";
+      const detail = `this code already runs under ${this.#name}, and would wait for itself: ${advice}`;
+      throw new Refused(423, { type: "urn:folkmoot:problem:held", detail });
+    }
     const { holders } = this.#nodes;
     const [stop, body] = [scope([holders.stopping.signal, signal]), { ...this.#kind.body(holder), lease_ms: leaseMs }];
     try {
@@ -82,10 +93,12 @@ export class Lock {
     // A repeat can get the grant of the first attempt. A VM has no request id, and always starts with a renewal, which
     // also tells whether it must stay stopped.
     const asked = body.request ? now() : undefined;
-    const token = await this.#acquire(body, waitMs, stop);
+    const token = await this.#nodes.within(waitMs, stop, (limit) => this.#acquire(body, waitMs, limit));
     const lease = this.#lease(body, token, asked);
     try {
-      await lease.guard((signal) => handler(token, signal), stop);
+      const held = [...stillHeld(), { nodes: this.#nodes, path: this.#path, lease }];
+      const guard = () => lease.guard((signal) => handler(token, signal), stop);
+      await (outer ? outer.run(held, guard) : guard());
       const { outcome } = lease;
       if (!outcome || (lease.isCancelled && lease.hasInterrupted)) {
         throw this.#lost("somebody has stopped or migrated it");

@@ -2,6 +2,7 @@
 
 import { setMaxListeners } from "node:events";
 import { readFileSync } from "node:fs";
+import type { Socket } from "node:net";
 import type { TLSSocket } from "node:tls";
 import * as undici from "undici";
 
@@ -34,6 +35,8 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined): Platf
   // Only the errors of the connector prove that a request was not sent.
   const unconnected = new WeakSet<Error>();
   const agents = new Map<string, undici.Agent>();
+  // An agent forgets a WebSocket. If its node is frozen, it would never close, and keep the program running.
+  const sockets = new Set<Socket>();
 
   function newAgent(socketPath: string | undefined): undici.Agent {
     const connector = undici.buildConnector({ ...trust, socketPath, timeout: CONNECT_TIMEOUT_MS });
@@ -41,6 +44,7 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined): Platf
       connector(options, (failure, socket) => {
         const reason = socket && caHash && options.protocol === "https:" && distrust(socket as TLSSocket, caHash);
         const error = reason ? Object.assign(new Error(reason), { code: "CERT_UNTRUSTED" }) : failure;
+        if (socket) sockets.add(socket.once("close", () => sockets.delete(socket)));
         if (!error) return callback(null, socket!);
         socket?.destroy();
         unconnected.add(error);
@@ -81,7 +85,7 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined): Platf
     attach(closing, stopping) {
       // Each open request and subscription listens to these signals.
       setMaxListeners(0, closing, stopping);
-      closing.addEventListener("abort", () => agents.forEach((agent) => void agent.destroy()));
+      closing.addEventListener("abort", () => [...agents.values(), ...sockets].forEach((it) => void it.destroy()));
     },
   };
 }

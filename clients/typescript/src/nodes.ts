@@ -12,10 +12,14 @@ export const CONNECT_TIMEOUT_MS = 3_000;
 export const SILENCE_MS_MAX = 1_000;
 /** The time limit of that check. Even a busy node answers it at once. */
 const PROBE_TIMEOUT_MS = 2_000;
+/** The time limit of one decision. A node waits 5 s for the voters, and then answers with an error. */
+export const DECISION_MS = 6_000;
+/** The pause before each check of the nodes, while an answer is overdue. */
+const OVERDUE_PAUSE_MS = 250;
 /** After an abort, the caller waits this long for the withdrawal of its request. The rest happens in the background. */
 export const WITHDRAWAL_WAIT_MS = 200;
 /** A POST to these paths changes nothing. */
-const SEARCHES = /^\/v1\/(nearest\/|knowledge\/similar|assign)/;
+const SEARCHES = /^\/v1\/(nearest\/|knowledge\/similar|assign|results)/;
 
 /** The parts that differ between a browser and Node. */
 export interface Platform {
@@ -73,6 +77,7 @@ export function request(method: string, path: string, { body, params, headers }:
 
 /** Encodes a name as one part of a path. */
 export function segment(name: string): string {
+  if (typeof name !== "string") throw new TypeError(`a name must be a string, and not of the type ${typeof name}`);
   if (!name) throw new TypeError("a name is empty");
   return encodeURIComponent(name);
 }
@@ -146,7 +151,9 @@ export class Nodes {
     try {
       response = await this.platform.fetch(url + request.path, { ...init, redirect: "manual", cache: "no-store" }, url);
       body = await response.text();
-      if (response.ok && response.headers.get("content-type")?.startsWith("application/json")) body = parse(body);
+      const media = response.ok ? response.headers.get("content-type") : null;
+      if (media?.startsWith("application/json")) body = parse(body);
+      if (media?.startsWith("text/html") && request.path.startsWith("/v1/")) throw new Error("it sent a web page");
     } catch (cause) {
       throw this.platform.unsent(url, cause) ?? new OutcomeUnknown(`${url} did not answer: ${cause}`, { cause });
     } finally {
@@ -183,7 +190,9 @@ export class Nodes {
   async ask(request: Request, session: Session, staysIfCrowded = false, signal?: AbortSignal): Promise<Answer> {
     const failures: FolkmootError[] = [];
     // Allow one extra attempt if the first got no answer. It may have used an idle connection that was broken.
-    for (let node = this.current; failures.length < this.urls.length + (failures[0] instanceof Refused ? 0 : 1); ) {
+    const extraUntil = performance.now() + this.timeoutMs / 2;
+    const extra = () => (failures[0] instanceof Refused || performance.now() > extraUntil ? 0 : 1);
+    for (let node = this.current; failures.length < this.urls.length + extra(); ) {
       try {
         const answer = await this.sendWatched(node, request, session.clock, this.timeoutMs, signal);
         session.succeeded();
@@ -226,6 +235,27 @@ export class Nodes {
       all.abort();
     }
     throw new Unavailable(`no node confirmed ${request.method} ${request.path} in time`);
+  }
+
+  /**
+   * Runs `wait`, which should end by itself after `waitMs`. Later, it is aborted as soon as no node answers a check.
+   * Nodes that run get the time for one decision.
+   */
+  async within<T>(waitMs: number, signal: AbortSignal | undefined, wait: (signal: AbortSignal) => Promise<T>) {
+    const limit = scope([signal], waitMs + DECISION_MS);
+    void sleep(waitMs + OVERDUE_PAUSE_MS, limit.signal).then(async () => {
+      while (!limit.signal.aborted && (await this.anyAnswers())) await sleep(OVERDUE_PAUSE_MS, limit.signal);
+      limit.abort();
+    });
+    try {
+      return await wait(limit.signal);
+    } catch (error) {
+      signal?.throwIfAborted();
+      if (!limit.signal.aborted) throw error;
+      throw new Unavailable(`no node has decided within ${waitMs} ms (\`waitMs\`): check ${this.urls.join(", ")}`);
+    } finally {
+      limit.abort();
+    }
   }
 
   /** True if a node other than `besides` answers. Otherwise this client may be offline. */

@@ -106,7 +106,8 @@ export async function sleep(ms: number, signal: AbortSignal): Promise<void> {
 export function scope(parents: (AbortSignal | undefined)[], ms?: number): AbortController {
   const controller = new AbortController();
   const abort = () => controller.abort();
-  const timer = ms === undefined ? undefined : setTimeout(abort, Math.max(ms, 0));
+  // A timer fires at once if its time is too long.
+  const timer = ms === undefined || ms >= 2 ** 31 ? undefined : setTimeout(abort, Math.max(ms, 0));
   controller.signal.addEventListener("abort", () => {
     clearTimeout(timer);
     for (const parent of parents) parent?.removeEventListener("abort", abort);

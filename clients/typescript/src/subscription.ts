@@ -7,6 +7,8 @@ import { CONNECT_TIMEOUT_MS, type Nodes, request } from "./nodes.js";
 import { type Session, scope } from "./retry.js";
 
 const FEWER_BYTES = { deltas: true, gzip: true };
+/** A generator that is dropped halfway never runs its `finally`. */
+const dropped = new FinalizationRegistry<AbortController>((life) => life.abort());
 
 /** `synced` says that you now have all documents. It comes again if a node could not resume the subscription. */
 export type Change<F = Fields> =
@@ -42,6 +44,8 @@ export async function* changes<F>(source: AsyncIterable<Frame>): AsyncGenerator<
 
 export async function* events(nodes: Nodes, session: Session, options: Frame, signal?: AbortSignal) {
   const life = scope([nodes.closing.signal, signal]);
+  const owner = {};
+  dropped.register(owner, life, owner);
   let [node, retry, since] = [nodes.current, nodes.retry(life.signal, session), options.since as string | undefined];
   try {
     while (!life.signal.aborted) {
@@ -69,6 +73,7 @@ export async function* events(nodes: Nodes, session: Session, options: Frame, si
       }
     }
   } finally {
+    dropped.unregister(owner);
     life.abort();
   }
 }
@@ -129,14 +134,19 @@ class Socket {
 
   /** Returns nothing if the connection has ended, or if the node does not answer a ping. */
   async next(timeoutMs: number): Promise<Frame | undefined> {
+    const halfMs = Math.min(timeoutMs / 2, 2 ** 31 - 1);
     for (let half = 0; half < 2 && !this.received.length && !this.life.signal.aborted; half++) {
       if (half) this.send({ type: "ping" });
       let timer: ReturnType<typeof setTimeout> | undefined;
-      await new Promise<void>((resolve) => (timer = setTimeout((this.wake = resolve), timeoutMs / 2)));
+      await new Promise<void>((resolve) => (timer = setTimeout((this.wake = resolve), halfMs)));
       clearTimeout(timer);
     }
     const message = this.received.shift();
-    return message ? this.rebuild(parse(typeof message === "string" ? message : await gunzip(message))) : undefined;
+    try {
+      return message ? this.rebuild(parse(typeof message === "string" ? message : await gunzip(message))) : undefined;
+    } catch (cause) {
+      throw new Unavailable(`cannot understand a frame of the node: ${cause}`, { cause });
+    }
   }
 
   /** Replaces the delta of an event with the whole document. */

@@ -18,6 +18,10 @@ const ERROR_LENGTH_MAX = 1_000;
 const FINISH_MS = 5_000;
 /** A worker that stops waits this long for the queued writes. */
 const FLUSH_MS = 2_000;
+/** The stop of a service also ends the subprocesses of a handler. Its error can come this long before the stop. */
+const STOP_LAG_MS = 50;
+/** The same, if the error names a signal. That is rare, so a longer wait costs little. */
+const SIGNAL_LAG_MS = 1_000;
 const WORK_OPTIONS = ["worker", "leaseMs", "signal"];
 /** A browser does not know its host, and must not import a module of Node. */
 export const HOST: string | undefined = globalThis.process?.getBuiltinModule?.("node:os").hostname();
@@ -151,7 +155,7 @@ export class Queue<P = unknown> {
     return (await this.#writes.add(request("POST", this.#path, { body }))).id;
   }
 
-  /** Waits for a node with a quorum, and then up to `waitMs` for a task. You must renew its lease. */
+  /** Waits up to `waitMs` for a task: by default, 30 s once a node has a quorum. You must renew its lease. */
   async claim(options: WorkOptions & { waitMs?: number } = {}): Promise<Task<P> | undefined> {
     checkOptions("claim", options, [...WORK_OPTIONS, "waitMs"]);
     const { worker = WORKER_DEFAULT, leaseMs = 30_000, waitMs = CLAIM_WAIT_MS_MAX, signal } = options;
@@ -161,8 +165,10 @@ export class Queue<P = unknown> {
     const taskOf = (claim: any) => new Task<P>(this.#nodes, this.#writes, claim, leaseMs, asked);
     call.undo = async (claim) => claim?.task && this.#return(taskOf(claim));
     const stop = scope([this.#nodes.holders.stopping.signal, signal]);
+    const ask = (limit: AbortSignal) => this.#nodes.insist(call, waitMs + this.#nodes.timeoutMs, limit);
     const claim = await this.#nodes.holders
-      .hold(this.#nodes.insist(call, waitMs + this.#nodes.timeoutMs, stop.signal))
+      .hold(this.#nodes.within(options.waitMs ?? Infinity, stop.signal, ask))
+      .catch((error) => Promise.reject(stop.signal.aborted ? new Unavailable("the client is closing") : error))
       .catch((error) => Promise.reject(signal?.aborted ? signal.reason : error))
       .finally(() => stop.abort());
     if (!claim.drained) {
@@ -212,14 +218,17 @@ export class Queue<P = unknown> {
       const task = await this.claim(options).catch((error) => {
         if (!options.signal.aborted) throw error;
       });
-      if (task) await this.#run(handler, task, stop);
+      if (task) await this.#run(handler, task, options.signal, stop);
     }
   }
 
   /** A node accepts a report until another worker has the task, so also after the end of the lease. */
-  async #run(handler: Handler<P>, task: Task<P>, stop: AbortSignal): Promise<void> {
+  async #run(handler: Handler<P>, task: Task<P>, idle: AbortSignal, stop: AbortSignal): Promise<void> {
     const { lease } = Task.stateOf(task);
     const loss = await lease.guard((signal) => handler(task, signal), stop).catch((error) => error);
+    if (lease.outcome?.status === "rejected") {
+      await sleep(Math.min(lease.outcome.reason?.signal ? SIGNAL_LAG_MS : STOP_LAG_MS, lease.lengthMs / 10), idle);
+    }
     const [reporting, stopped] = [new AbortController(), scope([stop])];
     const limit = () => {
       const leftMs = Math.min(Math.max(lease.untilMs(1), RELEASE_MS_MAX), this.#nodes.timeoutMs);
@@ -227,7 +236,7 @@ export class Queue<P = unknown> {
     };
     stopped.signal.aborted ? limit() : stopped.signal.addEventListener("abort", limit);
     try {
-      if (!Task.stateOf(task).isReported) await this.#report(task, loss, stop, reporting.signal);
+      if (!Task.stateOf(task).isReported) await this.#report(task, loss, idle.aborted, stop, reporting.signal);
     } catch (error) {
       if (!(error instanceof FolkmootError)) throw error;
       this.#nodes.warn(`lost the task ${task.id}, so it may run again: ${error.message}`);
@@ -237,7 +246,7 @@ export class Queue<P = unknown> {
     }
   }
 
-  async #report(task: Task<P>, loss: unknown, stop: AbortSignal, signal: AbortSignal): Promise<void> {
+  async #report(task: Task<P>, loss: unknown, isStopping: boolean, stop: AbortSignal, signal: AbortSignal) {
     const { outcome, hasInterrupted, isCancelled } = Task.stateOf(task).lease;
     // A handler that was told to stop may have returned early. Only a result shows that it has finished.
     if (outcome?.status === "fulfilled" && (!hasInterrupted || (outcome.value !== undefined && !isCancelled))) {
@@ -245,7 +254,7 @@ export class Queue<P = unknown> {
       this.#nodes.warn(`giving the task ${task.id} back, because the worker stops before its writes are sent`);
       return task.giveBack({ signal });
     }
-    if (!outcome || isCancelled || stop.aborted) return task.giveBack({ cancelled: isCancelled, signal });
+    if (!outcome || isCancelled || isStopping) return task.giveBack({ cancelled: isCancelled, signal });
     await this.#fail(task, describe(loss ?? (outcome as PromiseRejectedResult).reason), true, signal);
   }
 

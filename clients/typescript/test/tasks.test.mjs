@@ -122,6 +122,14 @@ test("after SIGTERM, an idle worker leaves the others their time", async () => {
   assert.deepEqual(log, ["done"]);
 });
 
+test("a subprocess that dies just before the worker gets SIGTERM uses up no attempt", async () => {
+  const { client, log, signal } = fake();
+  const working = client.queue("q").work(() => (setTimeout(signal, 100, false), Promise.reject({ signal: "SIGTERM" })));
+  while (!log.length) await sleep(5);
+  await Promise.all([client.close(), working]);
+  assert.deepEqual(log, ["given back"]);
+});
+
 test("a write that no queue can hold is too large", async () => {
   await assert.rejects(fake().client.put("a/b", { text: "x".repeat(17 << 20) }), { code: "body-too-large" });
 });

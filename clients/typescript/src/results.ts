@@ -1,0 +1,93 @@
+// Waits at a node for tasks to finish. A node allows only a few hundred waiting requests, so all waits share them.
+//
+// A new wait must replace the running request. If it always did, a steady flow of waits would let no answer arrive. So
+// each change is followed by a short round that nothing interrupts, and only then by a long one.
+
+import { Refused, Unavailable, temporary } from "./errors.js";
+import { type Nodes, request } from "./nodes.js";
+import type { ApiObject } from "./resources.js";
+import { type Session, scope } from "./retry.js";
+
+/** One request can wait for this many tasks. */
+const IDS_MAX = 1_000;
+const [SHORT_ROUND_MS, LONG_ROUND_MS] = [50, 30_000];
+
+interface Waiter {
+  id: string;
+  resolve(task: ApiObject): void;
+  reject(error: unknown): void;
+}
+
+export class Results {
+  private waiters = new Set<Waiter>();
+  private round?: { end: AbortController; isLong: boolean };
+  private hasChanged = false;
+
+  constructor(
+    private nodes: Nodes,
+    private session: Session,
+  ) {}
+
+  /** Returns the task when it is done, has failed for good, or is cancelled. */
+  waitFor(id: string, signal?: AbortSignal): Promise<ApiObject> {
+    return new Promise((resolve, reject) => {
+      signal?.throwIfAborted();
+      const onAbort = () => waiter.reject(signal?.reason);
+      const leaving = (settle: (outcome: any) => void) => (outcome: unknown) => {
+        signal?.removeEventListener("abort", onAbort);
+        this.waiters.delete(waiter);
+        if (!this.waiters.size) this.round?.end.abort();
+        settle(outcome);
+      };
+      const waiter: Waiter = { id, resolve: leaving(resolve), reject: leaving(reject) };
+      signal?.addEventListener("abort", onAbort);
+      this.waiters.add(waiter);
+      this.onChange();
+      if (!this.round) void this.serve();
+    });
+  }
+
+  private onChange(): void {
+    this.hasChanged = true;
+    if (this.round?.isLong) this.round.end.abort();
+  }
+
+  private async serve(): Promise<void> {
+    while (this.waiters.size) {
+      const { end, isLong } = (this.round = { end: scope([this.nodes.closing.signal]), isLong: !this.hasChanged });
+      this.hasChanged = false;
+      const waitMs = Math.floor(Math.min(isLong ? LONG_ROUND_MS : SHORT_ROUND_MS, this.nodes.timeoutMs / 2));
+      const [rest, requests] = [[...this.waiters], [] as Promise<void>[]];
+      while (rest.length) requests.push(this.settle(rest.splice(0, IDS_MAX), waitMs, end.signal));
+      await (isLong ? Promise.race(requests) : Promise.all(requests));
+      end.abort();
+    }
+    this.round = undefined;
+  }
+
+  private async settle(waiters: Waiter[], waitMs: number, signal: AbortSignal): Promise<void> {
+    try {
+      const { items, refused } = await this.ask({ ids: waiters.map(({ id }) => id), wait_ms: waitMs }, signal);
+      const tasks = new Map<string, ApiObject>(items.map((task: ApiObject) => [task.id, task]));
+      for (const { id, resolve, reject } of waiters) {
+        if (tasks.has(id)) resolve(tasks.get(id)!);
+        else if (Object.hasOwn(refused, id)) reject(new Refused(refused[id].status, refused[id]));
+      }
+      if (tasks.size) this.onChange();
+    } catch (error) {
+      const failure = this.nodes.isClosed ? new Unavailable("the client is closed") : error;
+      if (this.nodes.isClosed || !signal.aborted) waiters.forEach(({ reject }) => reject(failure));
+    }
+  }
+
+  private async ask(body: object, signal: AbortSignal): Promise<any> {
+    const [call, retry] = [request("POST", "/v1/results", { body }), this.nodes.retry(signal)];
+    for (;;) {
+      try {
+        return (await this.nodes.ask(call, this.session, false, signal)).body;
+      } catch (error) {
+        await retry.after(temporary(error));
+      }
+    }
+  }
+}

@@ -1,0 +1,113 @@
+// Tests that calls end in time, fail with clear errors, and free their connections. Run `tsc` first.
+
+import assert from "node:assert/strict";
+import { createHash } from "node:crypto";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { json } from "node:stream/consumers";
+import test from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { setFlagsFromString } from "node:v8";
+import { runInNewContext } from "node:vm";
+
+import { Client, FolkmootError, Unavailable } from "../dist/node.js";
+
+const LIMIT = { timeout: 30_000 };
+const never = () => new Promise(() => {});
+
+/** `answer` gets each request with its body. It returns an object, or the text of a web page. */
+async function fake(t, answer, options = {}) {
+  const server = createServer(async (request, response) => {
+    const body = await answer(request, await json(request).catch(() => {}));
+    const isPage = typeof body === "string";
+    response.setHeader("content-type", isPage ? "text/html" : "application/json").end(JSON.stringify(body));
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const client = new Client({ nodes: `http://127.0.0.1:${server.address().port}`, onWarning() {}, ...options });
+  t.after(() => (server.close().closeAllConnections(), client.close()));
+  return { client, server };
+}
+
+test("many waits for results share their requests, and end one by one", LIMIT, async (t) => {
+  const long = [];
+  const { client } = await fake(t, (_, { ids, wait_ms }) => {
+    if (wait_ms > 1_000) return long.push(ids.length), never();
+    const items = ids.includes("done") ? [{ id: "done", state: "done", result: 7 }] : [];
+    return { items, refused: ids.includes("hidden") ? { hidden: { status: 403, type: "forbidden" } } : {} };
+  });
+  const waits = Promise.allSettled(Array.from({ length: 1_500 }, (_, n) => client.tasks.result(`t${n}`)));
+  while (long.length < 2) await sleep(100);
+  assert.deepEqual(long.sort(), [1_000, 500]);
+  assert.equal(await client.tasks.result("done"), 7);
+  await assert.rejects(client.tasks.result("hidden"), { code: "forbidden" });
+  await assert.rejects(client.tasks.result("t1", { signal: AbortSignal.timeout(10) }), { name: "TimeoutError" });
+  await client.close();
+  assert.ok((await waits).every(({ reason }) => reason instanceof Unavailable));
+});
+
+test("each wait ends at a frozen node", LIMIT, async (t) => {
+  const [{ client }, options] = [await fake(t, never), { waitMs: 50 }];
+  const calls = [
+    client.lock("l").run(assert.fail, options),
+    client.vms.hold("v").run(assert.fail, options),
+    client.queue("q").claim(options),
+    client.cache("c").getOrCompute("k", assert.fail, options),
+  ];
+  await Promise.all(calls.map((call) => assert.rejects(call, { name: "Unavailable", message: /waitMs/ })));
+});
+
+test("a read that has used up its timeout is not sent again", LIMIT, async (t) => {
+  let count = 0;
+  const { client } = await fake(t, () => (count++, never()), { timeoutMs: 300 });
+  await assert.rejects(client.get("a/b"), Unavailable);
+  assert.ok(count <= 1);
+});
+
+test("a lock does not wait for itself", LIMIT, async (t) => {
+  const { client } = await fake(t, () => ({ token: 7 }), { timeoutMs: Infinity });
+  const under = (name, handler) => client.lock(name).run(handler);
+  await assert.rejects(under("a", () => under("b", () => under("a", assert.fail))), /wait for itself/);
+  const released = new EventTarget();
+  const [later] = await under("a", () => [once(released, "now").then(() => under("a", (token) => token))]);
+  released.dispatchEvent(new Event("now"));
+  assert.equal(await later, 7);
+});
+
+test("wrong arguments and wrong answers get clear errors", LIMIT, async (t) => {
+  const { client } = await fake(t, () => "Please log in");
+  await assert.rejects(client.get("a/b"), FolkmootError);
+  await assert.rejects(client.lock("l").run(assert.fail, { leaseMs: "30s" }), /`leaseMs` must be a number of milli/);
+  await assert.rejects(client.queue("q").claim({ waitMs: NaN }), /`waitMs` must be/);
+  await assert.rejects(client.lock("l").run({ waitMs: 1 }), /must be a function/);
+  await assert.rejects(client.tasks.result("t", { signal: new AbortController() }), /`signal` must be/);
+  await assert.rejects(client.tasks.result(Promise.resolve("t")), /a name must be a string/);
+  await assert.rejects(client.get(7), /collection\/id/);
+  assert.throws(() => new Client({ backoff: { maxMs: "2s" } }), /`maxMs` must be/);
+});
+
+/** Sends two frames on a WebSocket, and then freezes. */
+async function subscribed(t) {
+  const { client, server } = await fake(t, never);
+  const first = client.events({ kind: "alerts" }).next();
+  const [{ headers }, socket] = await once(server, "upgrade");
+  t.after(() => socket.destroy());
+  const hash = createHash("sha1").update(`${headers["sec-websocket-key"]}258EAFA5-E914-47DA-95CA-C5AB0DC85B11`);
+  socket.write("HTTP/1.1 101 OK\r\nupgrade: websocket\r\nconnection: upgrade\r\n");
+  socket.write(`sec-websocket-accept: ${hash.digest("base64")}\r\n\r\n`);
+  socket.write('\x81\x10{"type":"hello"}\x81\x10{"type":"event"}', "latin1");
+  await Promise.all([first, once(socket, "data")]);
+  return { client, socket };
+}
+
+test("a dropped subscription closes its WebSocket", LIMIT, async (t) => {
+  const { socket } = await subscribed(t);
+  setFlagsFromString("--expose-gc");
+  const collecting = setInterval(runInNewContext("gc"), 50);
+  t.after(() => clearInterval(collecting));
+  assert.equal((await once(socket, "data"))[0][0], 0x88);
+});
+
+test("a closed client keeps no WebSocket to a frozen node", LIMIT, async (t) => {
+  const { client, socket } = await subscribed(t);
+  await Promise.all([once(socket.resume(), "end"), client.close()]);
+});
