@@ -6,6 +6,7 @@ pub mod health;
 pub mod huge_pages;
 pub mod kubernetes;
 pub mod memory;
+pub mod ownership;
 pub mod packaging;
 pub mod refusal;
 pub mod secrets;

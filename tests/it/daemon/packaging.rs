@@ -1,4 +1,4 @@
-//! The features that the packages need: messages for systemd, man pages, and the check of the data directory's owner.
+//! The features that the packages need: messages for systemd, man pages, and the check of the settings' owner.
 //! `packaging/test` checks the packages themselves.
 
 use std::os::unix::net::UnixDatagram;
@@ -53,24 +53,6 @@ async fn systemd_follows_a_node_from_its_start_to_its_end() {
     oak.launch.join.clear();
     oak.launch.refused().await.failed(2);
     message(&systemd, "STATUS=failed: --store").await;
-}
-
-#[tokio::test]
-#[ignore = "needs root"]
-async fn root_does_not_run_a_node_in_the_directory_of_another_user() {
-    assert!(rustix::process::geteuid().is_root(), "this test needs root, to give a directory to another user");
-    let dir = tempfile::tempdir().unwrap();
-    let launch = Launch::new(dir.path(), "oak", "redb");
-    std::fs::create_dir(&launch.data_dir).unwrap();
-    std::os::unix::fs::chown(&launch.data_dir, Some(4_242), None).unwrap();
-    assert!(launch.refused().await.failed(6).contains("belongs to the user with the id 4242"));
-    assert_eq!(std::fs::read_dir(&launch.data_dir).unwrap().count(), 0);
-    // That user can link `lock` to a file of root.
-    let target = dir.path().join("passwd");
-    std::fs::write(&target, "root").unwrap();
-    std::os::unix::fs::symlink(&target, launch.data_dir.join("lock")).unwrap();
-    launch.refused().await.failed(6);
-    assert_eq!(std::fs::read_to_string(target).unwrap(), "root");
 }
 
 #[tokio::test]
