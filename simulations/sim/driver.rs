@@ -53,6 +53,10 @@ impl Driver {
                 self.start(host);
             }
             Due::Discarded => self.restart_discarded(host),
+            Due::Forgotten => {
+                self.world.probes.reached(Probe::ForgottenReturned);
+                self.replace_host(host);
+            }
             Due::Refused => {
                 // The cluster may not have noticed yet that the old host with this name is down. So start the
                 // process again after a second.

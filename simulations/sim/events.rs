@@ -181,6 +181,9 @@ impl Driver {
             Event::Refused { refusal: Refusal::NameTaken { .. }, .. } => {
                 self.world.due_at(host, self.world.now_us, Due::Refused)
             }
+            Event::Refused { refusal: Refusal::Forgotten, .. } => {
+                self.world.due_at(host, self.world.now_us, Due::Forgotten)
+            }
             Event::AtWork | Event::ClosedGate { .. } => {}
             Event::Liveness { .. } | Event::Neighbours | Event::ClusterKnown(_) | Event::Refused { .. } => {}
         }

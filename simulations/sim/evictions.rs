@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::Expiry;
 use folkmoot_core::engine::members::expiry::Absence;
+use folkmoot_core::engine::members::forgetting::Gone;
 use folkmoot_core::engine::own::OwnWrite;
 use folkmoot_core::engine::paxos::{FieldsOutcome, QuorumError, QuorumReply, QuorumResult, Voters};
 use folkmoot_fleet::members::evict;
@@ -106,8 +108,14 @@ impl Evictions {
 
     /// Call this before a node makes one of its own writes.
     pub(super) fn on_own_write(&mut self, world: &mut World, host: usize, own: &OwnWrite) {
+        if let OwnWrite::Gone(due) = own {
+            let after_ms = world.plan.scenario.cluster.forget_after.map_or(Expiry::EPHEMERAL.forget_ms, |it| it.0);
+            for (member, _) in due.iter().filter(|(_, gone)| *gone == Gone::ForGood) {
+                world.probes.reached(Probe::MemberForgotten);
+                world.record_verdict(host, self.absences.check_forgotten(member, after_ms));
+            }
+        }
         let OwnWrite::Absences(due) = own else { return };
-
         for (member, _) in due.iter().filter(|(_, absence)| *absence == Absence::Expired) {
             self.history.leaves(*member);
             world.probes.reached(Probe::MemberExpired);
@@ -120,6 +128,8 @@ impl Evictions {
 
     pub(super) fn on_changed(&mut self, world: &mut World, host: usize, names: &[Arc<str>]) {
         let Some(replica) = world.hosts[host].replica() else { return };
+        let members = names.iter().filter_map(|name| name.strip_prefix("members/")?.parse().ok());
+        members.filter(|member| replica.members().has_left(member)).for_each(|member| self.absences.note_gone(member));
         let verdict = self.history.check(replica, names);
         world.record_verdict(host, verdict);
     }

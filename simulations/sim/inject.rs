@@ -327,7 +327,7 @@ impl Driver {
     }
 
     /// Replaces a host with a new one of the same name. Does nothing if no other running host is in a cluster.
-    fn replace_host(&mut self, node: usize) {
+    pub(super) fn replace_host(&mut self, node: usize) {
         let has_cluster = |host: &Host| host.stays && host.replica().is_some_and(|replica| replica.cluster().is_some());
         if !self.world.hosts.iter().enumerate().any(|(other, host)| other != node && has_cluster(host)) {
             return;

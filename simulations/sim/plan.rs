@@ -90,7 +90,7 @@ limits!(
     chunk_bytes chunks_unacked staged_bytes serves session_stall_ms session_resume_ms removal_records
     mesh_members group_members self_check_ms collect_ms checked_at_once incidents registers registers_max
     flush_bytes flush_ms record_bytes kept_log_bytes token_replicas away_ms voters whole_clock_rows
-    forget_ms leftovers_ms departed_ms
+    leftovers_ms departed_ms
 );
 
 /// Sets a limit by its name. Returns `None` if there is no such limit.
@@ -260,11 +260,11 @@ impl PlanBuilder {
             );
         let cluster = &mut self.scenario.cluster;
         cluster.ephemeral_expire_after = (!cluster.ephemeral.is_empty()).then_some(Millis(ephemeral));
+        cluster.forget_after = (!cluster.ephemeral.is_empty()).then_some(Millis(forget));
         cluster.expire_after = Some(Millis(permanent));
-        self.drawn.push(format!("members expire after {ephemeral} or {permanent} ms"));
-        for (name, ms) in
-            [("away_ms", away), ("forget_ms", forget), ("leftovers_ms", leftovers), ("departed_ms", departed)]
-        {
+        self.drawn
+            .push(format!("members expire after {ephemeral} or {permanent} ms, and are forgotten after {forget} ms"));
+        for (name, ms) in [("away_ms", away), ("leftovers_ms", leftovers), ("departed_ms", departed)] {
             self.lower(name, ms);
         }
     }

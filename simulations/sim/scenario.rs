@@ -124,6 +124,9 @@ pub struct Cluster {
     /// The same setting of the ephemeral nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ephemeral_expire_after: Option<Millis>,
+    /// The setting `forget_after` of the ephemeral nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forget_after: Option<Millis>,
     /// If true, supervisors run the VMs of the workload, and operators change their failover.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub manual_failover: bool,
@@ -310,7 +313,8 @@ impl Cluster {
             true => (Expiry::EPHEMERAL, self.ephemeral_expire_after),
             false => (Expiry::PERMANENT, self.expire_after),
         };
-        Expiry { after_ms: after.map_or(default.after_ms, |after| after.0), ..default }
+        let forget_ms = self.forget_after.filter(|_| default.is_ephemeral).map_or(default.forget_ms, |after| after.0);
+        Expiry { after_ms: after.map_or(default.after_ms, |after| after.0), forget_ms, ..default }
     }
 }
 
@@ -330,6 +334,7 @@ impl Default for Cluster {
             previous_level: Vec::new(),
             expire_after: None,
             ephemeral_expire_after: None,
+            forget_after: None,
             manual_failover: false,
         }
     }

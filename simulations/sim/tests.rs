@@ -381,6 +381,12 @@ fn the_whole_node_finds_a_clean_up_that_ignores_an_absent_member() {
 
 #[test]
 #[ignore = "slow: tries many seeds"]
+fn a_fold_that_waits_for_no_member_is_found() {
+    check_found("members-are-forgotten", Mutant::FoldedEarly, "counter");
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
 fn each_two_features_meet_in_the_whole_node() {
     let mut probes = Probes::default();
     let have_all_met = (1..=2 * SEEDS_MAX).any(|seed| {

@@ -155,6 +155,8 @@ impl Scenario {
             "cluster.ephemeral_expire_after",
             cause,
         )?;
+        let cause = "`forget_after` needs a node in `ephemeral`";
+        require(cluster.forget_after.is_none() || !cluster.ephemeral.is_empty(), "cluster.forget_after", cause)?;
         require(is_range(self.disk.sync_ms), "disk.sync_ms", "`sync_ms` must be [least, most], and at most 60000")
     }
 

@@ -79,6 +79,8 @@ pub(super) enum Due {
     Discarded,
     // The cluster refused the node, because another node has its name.
     Refused,
+    // The cluster refused the node, because it has forgotten it.
+    Forgotten,
     // Workflows continue.
     Workflows,
     // The oracle compares the copy of a watch.

@@ -35,12 +35,32 @@ pub struct Orders {
 
 /// Runs a node until it gets a stop command, leaves its cluster, is refused as a member, or breaks. Calls `ready` when
 /// the API accepts requests. `restore` names a checkpoint, if the node starts from one.
+///
+/// A node that the cluster has forgotten starts again as a new member, with its API at the same address.
 pub async fn run(
-    Config { settings, given }: Config,
+    mut config: Config,
     encryption_key: Option<Secret>,
+    mut restore: Option<CheckpointSource>,
+    mut ready: impl FnMut(&Ready, &Node) + Send,
+    orders: watch::Receiver<Orders>,
+) -> Result<(), RunError> {
+    loop {
+        let (once, bound) = (config.clone(), &mut config.settings.api);
+        match Box::pin(run_once(once, &encryption_key, restore.take(), &mut ready, orders.clone(), bound)).await {
+            Err(RunError::Forgotten) => {}
+            ended => return ended,
+        }
+    }
+}
+
+/// Sets `bound` to the address of the API, with the port that the system chose.
+async fn run_once(
+    Config { settings, given }: Config,
+    encryption_key: &Option<Secret>,
     restore: Option<CheckpointSource>,
     ready: impl FnOnce(&Ready, &Node) + Send,
     mut orders: watch::Receiver<Orders>,
+    bound: &mut SocketAddr,
 ) -> Result<(), RunError> {
     let setup = settings.setup();
     let options = setup.api_options()?;
@@ -59,6 +79,7 @@ pub async fn run(
         tracing::warn!("DNS has no tokens: everybody who reaches {at} can look up services. Keep it off the internet");
     }
     let address = listener.local_addr().map_err(|error| RunError::Failed(error.to_string()))?;
+    *bound = address;
     let faults_file = std::env::var_os(FAULTS_FILE_VARIABLE).filter(|_| settings.chaos).map(Into::into);
     let builder = setup.into_builder()?.faults_file(faults_file);
     let builder = encryption_key.as_deref().into_iter().fold(builder, Builder::encryption_key);

@@ -17,6 +17,7 @@ use folkmoot_fleet::upkeep::{self, Parts};
 use rand::random;
 use zeroize::Zeroizing;
 
+use crate::cluster::forgotten;
 use crate::cluster::handle::Members;
 use crate::cluster::keys::{Join, JoinString, Keeper, Sources, Start};
 use crate::data::idempotency::KeyRetention;
@@ -66,6 +67,7 @@ pub struct Builder {
     replace_voters_after: Duration,
     ephemeral: Option<bool>,
     expire_after: Option<Duration>,
+    forget_after: Option<Duration>,
     checkpoints: Schedule,
     key_retention: KeyRetention,
     cache: CacheLimits,
@@ -110,6 +112,7 @@ impl Node {
             replace_voters_after: Duration::from_secs(120),
             ephemeral: None,
             expire_after: None,
+            forget_after: None,
             checkpoints: Schedule::default(),
             key_retention: KeyRetention::default(),
             cache: CacheLimits::default(),
@@ -286,7 +289,7 @@ impl Builder {
 
     /// Marks a node that is not expected to return once it is gone, such as an autoscaled host or an agent. It does not
     /// vote, and its loss raises no alert. When it expires, its instances are removed. Its worker and its capacity
-    /// stay hidden for another day, in case it returns.
+    /// stay hidden until it is [forgotten](Builder::forget_after), in case it returns.
     ///
     /// By default, a node is ephemeral if it joins a cluster without a [data directory](Builder::data_dir), because each
     /// of its starts is then a new member.
@@ -299,6 +302,14 @@ impl Builder {
     /// returns. The default is 72 hours, or 5 minutes for an ephemeral node.
     pub fn expire_after(mut self, after: Option<Duration>) -> Self {
         self.expire_after = after;
+        self
+    }
+
+    /// The cluster forgets this node, if it is ephemeral, this long after it has expired or left. The default is a day.
+    /// If it returns later, it refuses writes, and [`Cluster::refused`](crate::Cluster::refused) gives
+    /// [`RunError::Forgotten`].
+    pub fn forget_after(mut self, after: Option<Duration>) -> Self {
+        self.forget_after = after;
         self
     }
 
@@ -386,6 +397,7 @@ impl Builder {
         let dir = self.data_dir.as_deref().map(|dir| DataDir::lock(dir, self.encryption_key.as_ref())).transpose()?;
         let dir = dir.map(Arc::new);
         dir.iter().try_for_each(|dir| crate::cluster::second_cluster::check_marker(dir.path()))?;
+        let former_peers = dir.as_deref().map(forgotten::begin_again).transpose()?.unwrap_or_default();
         let checkpoint_keys =
             CheckpointKeys::new(self.encryption_key.clone(), dir.as_deref().and_then(DataDir::cipher));
         let seed = match &dir {
@@ -410,6 +422,9 @@ impl Builder {
             _ => ClusterId(random()),
         };
         self.network.seeds.extend(start.remembered_addresses());
+        if self.network.seeds.is_empty() && loaded.cluster.is_none() && !restores {
+            self.network.seeds = former_peers;
+        }
         let joins = !self.network.seeds.is_empty();
         if loaded.cluster.is_none() && !joins && store.is_some() {
             start.check_never_member()?;
@@ -482,6 +497,7 @@ impl Builder {
         }
         node.alerts().configure(self.alerts.clone());
         node.spawn_tasks(self.key_retention.age);
+        inner.supervisor.spawn("forgotten", Ends::WhenDone, forgotten::watch(members.clone(), self.data_dir.clone()));
         if let Some(writer) = writer {
             Writer::start(writer, data.clone());
         }
@@ -557,7 +573,11 @@ impl Builder {
             disk_id: dir.map_or(0, |dir| disk_id(dir.path())),
             max_clock_skew_ms: self.max_clock_skew_ms,
             replace_voters_after_ms: ms(self.replace_voters_after),
-            expiry: Expiry { after_ms: self.expire_after.map_or(expiry.after_ms, ms), ..expiry },
+            expiry: Expiry {
+                after_ms: self.expire_after.map_or(expiry.after_ms, ms),
+                forget_ms: self.forget_after.map_or(expiry.forget_ms, ms),
+                ..expiry
+            },
             limits: self.limits,
             hooks: Hooks::default(),
             custom_resolvers: self.custom_resolvers.clone(),

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use folkmoot_core::clock::NodeId;
+
 use super::{Verdict, wrong};
 
 /// The voters notice a loss and a return this late at most, in µs.
@@ -15,6 +17,10 @@ pub struct Absences {
     /// For each host that is back, the time of its return, and the length of its absence.
     returned: BTreeMap<usize, (u64, u64)>,
     noted_us: u64,
+    /// For how long a quorum has existed, in µs.
+    quorum_us: u64,
+    /// That time when a node first saw that a member is gone.
+    gone_us: BTreeMap<NodeId, u64>,
 }
 
 impl Absences {
@@ -22,9 +28,24 @@ impl Absences {
     pub fn note(&mut self, absent: Option<&BTreeSet<usize>>, now_us: u64) {
         let passed_us = now_us - std::mem::replace(&mut self.noted_us, now_us);
         let Some(absent) = absent else { return };
+        self.quorum_us += passed_us;
         absent.iter().for_each(|host| *self.absent_us.entry(*host).or_default() += passed_us);
         for (host, us) in self.absent_us.extract_if(.., |host, _| !absent.contains(host)) {
             self.returned.insert(host, (now_us, us));
+        }
+    }
+
+    pub fn note_gone(&mut self, member: NodeId) {
+        self.gone_us.entry(member).or_insert(self.quorum_us);
+    }
+
+    /// A voter forgets this member now.
+    pub fn check_forgotten(&self, member: &NodeId, after_ms: u64) -> Verdict {
+        match self.gone_us.get(member).map(|since_us| self.quorum_us - since_us) {
+            Some(gone_us) if gone_us + LATE_US >= after_ms * 1_000 => Ok(()),
+            gone_us => {
+                wrong("expiry", format!("{member} is forgotten, but the quorum was without it for {gone_us:?} µs"))
+            }
         }
     }
 

@@ -1,21 +1,28 @@
 //! Nothing is left over. When the workload has deleted its data and all retentions have passed, each node is back at its
-//! starting size, plus [`BYTES_PER_START`] for each start.
+//! starting size, apart from its clock, its members, and the permanent members that it once had. Of an ephemeral member,
+//! only its mark may stay.
 
 use std::ops::Bound;
 
+use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::Document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::members::forgetting::MARKS;
+use folkmoot_core::engine::members::gate::FEATURE_LEVEL;
 use folkmoot_core::engine::paxos::request::GUARD;
 use folkmoot_fleet::cache::Cache;
+use folkmoot_fleet::capacity::ESCROW;
 use folkmoot_fleet::tasks::Tasks;
 use folkmoot_fleet::upkeep::{UpkeepHost, records};
 use folkmoot_fleet::{messages, workers};
 
 use super::{Verdict, wrong};
 
-/// What a start may leave in the documents about members: its member's document, its host's worker and its fence.
-const BYTES_PER_START: usize = 2 << 10;
+/// The size of the document of a member, of its host's worker, or of a fence that an operator has set.
+const BYTES_PER_DOCUMENT: usize = 1_536;
+/// The size of a mark for a single node.
+const BYTES_PER_MARK: usize = 128;
 
 /// The schemas are the starting size. The other collections have bounds of their own, whatever the age of the cluster.
 const BOUNDED: [&str; 3] = ["schemas", "invalidations", "repeats"];
@@ -23,12 +30,16 @@ const BOUNDED: [&str; 3] = ["schemas", "invalidations", "repeats"];
 /// The manual promises that partition reports and notes about conflicts are gone after this time.
 const YEAR_MS: u64 = 365 * 86_400_000;
 
-/// True for the documents that stay, and count towards [`BYTES_PER_START`].
-pub fn is_about_member(replica: &Replica, name: &str) -> bool {
+/// True for the documents that stay. While an older version keeps the gate closed, nobody is forgotten.
+fn is_about_member(replica: &Replica, name: &str) -> bool {
+    let members = replica.members();
+    let stays = |node: NodeId| {
+        members.is_present(&node) || !members.is_ephemeral(&node) || !members.is_gate_open(FEATURE_LEVEL)
+    };
     match name.split_once('/') {
-        Some((workers::COLLECTION, id)) => workers::node_of(replica, id)
-            .is_some_and(|node| replica.members().is_present(&node) || !replica.members().is_ephemeral(&node)),
-        other => matches!(other, Some(("members" | "replicas", _))),
+        Some((workers::COLLECTION, id)) => workers::node_of(replica, id).is_some_and(stays),
+        Some(("members", id)) => id.starts_with(MARKS) || id.parse().is_ok_and(stays),
+        other => matches!(other, Some(("replicas", _))),
     }
 }
 
@@ -59,8 +70,12 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
             let (values, visible) = (document.live_cells().count(), state.is_visible(name));
             return wrong("leftovers", format!("{name} stays, with {values} values (visible: {visible})"));
         }
-        let bytes: usize = documents().map(|(name, document)| name.len() + document.bytes()).sum();
-        let of_members = |name: &str| ["members/", "replicas/", "capacity/"].iter().any(|it| name.starts_with(it));
+        let of_marks = BYTES_PER_MARK * (1 + replica.members().marks().by_node().len());
+        let most = |name: &str| if name.contains(MARKS) { of_marks } else { BYTES_PER_DOCUMENT };
+        let excess = documents().map(|(name, document)| document.bytes().saturating_sub(most(name))).sum();
+        // The workload deletes capacities on which nodes still have rights.
+        let has_limits = |name: &str| ballots.acceptor().guard(name).is_some_and(|it| it.fields.get(ESCROW).is_some());
+        let of_members = |name: &str| is_about_member(replica, name) || has_limits(name);
         let registers = ballots
             .acceptor()
             .registers()
@@ -68,7 +83,7 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
         let indexes = replica.indexes().iter().filter(|(of, _)| !state.collections().any(|(name, _)| name == *of));
         let counts = [
             ("tombstones", state.counts().tombstones),
-            ("bytes too many about members", bytes.saturating_sub(BYTES_PER_START * state.replica_table().len())),
+            ("bytes too many about members", excess),
             (
                 "registers too many",
                 registers.count().saturating_sub(replica.config().limits.registers) * usize::from(frees_registers),

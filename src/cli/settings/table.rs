@@ -292,6 +292,12 @@ settings! {
     expire_after: Option<Millis> = optional("DURATION", parse::patience)
         => ToBuilder(|node, time| node.expire_after(time.map(duration)));
 
+    /// Let the cluster forget this node, if it is ephemeral, this long after it has expired or left. The default is 24h.
+    ///
+    /// The minimum is `5s`. If the node returns later, it [joins as a new member](autoscaling.md#forgotten-hosts).
+    forget_after: Option<Millis> = optional("DURATION", parse::patience)
+        => ToBuilder(|node, time| node.forget_after(time.map(duration)));
+
     /// Write checkpoints to this directory, or to s3://BUCKET/PREFIX. Choose a place that survives the loss of this
     /// host. The changes between checkpoints are shipped there too.
     ///

@@ -15,6 +15,11 @@ pub struct NodeId(pub [u8; 32]);
 const PEER_ID_HEADER: [u8; 6] = [0x00, 0x24, 0x08, 0x01, 0x12, 0x20];
 
 impl NodeId {
+    /// A hash of 64 bits. It stands for the node where its whole id would take too much room.
+    pub fn key(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(&self.0)
+    }
+
     /// The last six characters of the printed id. They are enough to identify a node in the logs of a cluster.
     pub fn short(&self) -> String {
         let full = self.to_string();

@@ -16,28 +16,30 @@ struct Columns {
     /// The ids that were needed as text. Every read returns the replica ids of all siblings, and formatting one id takes
     /// a microsecond.
     names: Vec<OnceLock<Box<str>>>,
-    slots: FxHashMap<ReplicaId, Slot>,
     by_key: FxHashMap<u64, Slot>,
+    /// The few ids whose key a later one has too.
+    displaced: FxHashMap<ReplicaId, Slot>,
 }
 
 impl ReplicaTable {
     /// The slot of `id`. A new id gets the next slot. `None` when all 2^24 slots are taken.
     pub fn intern(&mut self, id: ReplicaId) -> Option<Slot> {
-        if let Some(slot) = self.0.slots.get(&id) {
-            return Some(*slot);
+        if let Some(slot) = self.slot(&id) {
+            return Some(slot);
         }
         let slot = u32::try_from(self.0.ids.len()).ok().filter(|n| *n <= Slot::MAX).map(Slot)?;
         let columns = Arc::make_mut(&mut self.0);
         columns.ids.push(id);
         columns.names.push(OnceLock::new());
-        columns.slots.insert(id, slot);
-        columns.by_key.insert(id.key(), slot);
+        if let Some(earlier) = columns.by_key.insert(id.key(), slot) {
+            columns.displaced.insert(columns.ids[earlier.index()], earlier);
+        }
         Some(slot)
     }
 
     /// The local number of a replica, if the table has it.
     pub fn slot(&self, id: &ReplicaId) -> Option<Slot> {
-        self.0.slots.get(id).copied()
+        self.slot_of_key(id.key()).filter(|slot| self.id(*slot) == id).or_else(|| self.0.displaced.get(id).copied())
     }
 
     /// The slot of the replica with this [key](ReplicaId::key).

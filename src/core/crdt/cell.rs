@@ -4,6 +4,8 @@
 //! In the packed form, the entries of a cell are sorted by dot. Numbers are little-endian. Each entry has this layout:
 //! `dot u64 | hybrid time u64 | value length + 1, u32 (0 = tombstone) | value`.
 
+use std::collections::BTreeSet;
+
 use crate::clock::{Dot, HybridTime};
 
 /// The maximum length of a field name, in bytes.
@@ -173,6 +175,8 @@ pub fn entries_are_whole(packed: &[u8]) -> bool {
 /// added. Every op changes cells in this way, without regard to type, schema or time (rule R5 in `ARCHITECTURE.md`).
 pub fn apply_op(cell: &[u8], superseded: &[Dot], new: EntryRef<'_>, packed: &mut Vec<u8>) {
     packed.clear();
+    // The reset of a counter can replace tens of thousands of shares.
+    let many = (superseded.len() > 64).then(|| BTreeSet::from_iter(superseded));
     let mut pending = Some(new);
     for entry in (Entries { rest: cell }) {
         if pending.is_some_and(|new| new.dot < entry.dot)
@@ -180,7 +184,7 @@ pub fn apply_op(cell: &[u8], superseded: &[Dot], new: EntryRef<'_>, packed: &mut
         {
             new.encode_into(packed);
         }
-        if !superseded.contains(&entry.dot) {
+        if !many.as_ref().map_or_else(|| superseded.contains(&entry.dot), |many| many.contains(&entry.dot)) {
             entry.encode_into(packed);
         }
     }

@@ -30,6 +30,7 @@
 //!
 //! **Restarts.** Each start of a node is a new replica, and would add a share forever. So a replica can [`take_over`]
 //! the shares of its node's earlier starts. `engine/write/inheritance.rs` decides whose shares are safe to take.
+//! The shares of members that the cluster has forgotten become one entry: see [`fold`].
 //!
 //! ```text
 //! share        a `Value::Count`, in the cell of the counter's kind. The origin is added to both `up` and `down`
@@ -39,11 +40,15 @@
 //! copy         node u64 | writer u64 | version u64 | net i128
 //! ```
 
+pub mod fold;
+
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value as Json;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use self::fold::Fold;
 use super::cell::{CellKey, CellRef, Lookup, PlannedOp, REMOVED_SHARES};
 use super::field::{TypedCell, cell_of, continues_from, is_missing, live_kinds, state_of};
 use super::kind::FieldKind;
@@ -142,14 +147,20 @@ impl Counter {
         if let Some(by) = old.map(|old| wanted - integer(&old)).filter(|by| *by < 0) {
             return Err(Refusal::Count(CountError::Shrinks(by)));
         }
-        let copies: Vec<_> = shares(seen).map(|(kind, entry)| Share::copy(kind, entry, plan.writer)).collect();
+        let mut copied = Vec::from_iter(shares(seen));
+        let oldest = split_off_oldest(&mut copied);
+        let copies = Vec::from_iter(copied.iter().map(|(kind, entry)| Share::copy(*kind, entry, plan.writer)));
         let assignment = (!copies.is_empty()).then(|| Assignment { value: wanted, seen: copies }.encode()).flatten();
         let stays = |kind: FieldKind| kind == FieldKind::Contested || kind.is_counter() && assignment.is_some();
         plan.remove_cells(seen.iter().filter(|cell| !stays(cell.kind)));
+        for kind in KINDS.into_iter().filter(|kind| stays(*kind)) {
+            let supersedes = Vec::from_iter(oldest.iter().filter(|(of, _)| *of == kind).map(|(_, entry)| entry.dot));
+            plan.push(kind, (!supersedes.is_empty()).then_some(Change { value: None, supersedes }));
+        }
         let mut change =
             state_of(seen, FieldKind::Contested, b"").replace(assignment.unwrap_or_else(|| Value::encode_json(value)));
         // These dots are in other cells, so they stay. But no node applies the assignment before them (rule R1).
-        change.supersedes.extend(shares(seen).map(|(_, entry)| entry.dot));
+        change.supersedes.extend(copied.iter().map(|(_, entry)| entry.dot));
         change.supersedes.extend(cell_at(plan.document, &removal_key(plan.name, plan.key)).valued().map(|it| it.dot));
         plan.push_checked(FieldKind::Contested, change)
     }
@@ -233,10 +244,12 @@ fn count(seen: &[TypedCell<'_>], kind: FieldKind) -> i128 {
 
 fn count_from(seen: &[TypedCell<'_>], assignment: &Assignment) -> i128 {
     let removed = seen.iter().find(|cell| is_counter(cell)).map(|cell| read_copies(cell.removed)).unwrap_or_default();
+    let folds = seen.iter().filter(|cell| is_counter(cell)).filter_map(Fold::of_cell);
+    let folded: i128 = folds.map(|fold| fold.amount(assignment)).sum();
     if assignment.seen.is_empty() && removed.is_empty() {
-        return assignment.value + shares(seen).map(|(_, entry)| net(entry.value)).sum::<i128>();
+        return folded + assignment.value + shares(seen).map(|(_, entry)| net(entry.value)).sum::<i128>();
     }
-    assignment.count(&Vec::from_iter(shares(seen).map(|(kind, entry)| Share::of(kind, entry))), &removed)
+    folded + assignment.count(&Vec::from_iter(shares(seen).map(|(kind, entry)| Share::of(kind, entry))), &removed)
 }
 
 fn is_counter(cell: &TypedCell<'_>) -> bool {
@@ -245,7 +258,14 @@ fn is_counter(cell: &TypedCell<'_>) -> bool {
 
 // Shares
 
-/// The shares of both kinds.
+const KINDS: [FieldKind; 2] = [FieldKind::GCounter, FieldKind::PnCounter];
+
+/// True if this entry of the cell `key` is a [`fold`], which no user has written.
+pub(crate) fn is_fold(key: &[u8], value: &[u8]) -> bool {
+    removal_beside(key).is_some() && Fold::decode(value).is_some()
+}
+
+/// The shares of both kinds. A fold is among them as a share that counts nothing.
 fn shares<'s, 'a>(seen: &'s [TypedCell<'a>]) -> impl Iterator<Item = (FieldKind, &'s Live<'a>)> {
     seen.iter().filter(|cell| is_counter(cell)).flat_map(|cell| cell.state.live.iter().map(|entry| (cell.kind, entry)))
 }
@@ -276,7 +296,7 @@ pub(crate) fn renew(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind
 
 /// Adds `step` to the share of this replica, whatever the bounds. Without a share, it begins one at `next`.
 fn own_share(state: &State<'_>, next: Origin, step: i128) -> Change {
-    let own = state.live.iter().find(|entry| entry.replica == next.replica);
+    let own = state.live.iter().find(|entry| entry.replica == next.replica && Value::is_count(entry.value));
     let before = own.map_or(0, |own| net(own.value));
     let value = match own.map_or(Some(next), |own| Origin::of(own.replica, own.value)) {
         Some(origin) => Origin { has_fallen: origin.has_fallen || step < 0, ..origin }.share(before + step),
@@ -288,7 +308,9 @@ fn own_share(state: &State<'_>, next: Origin, step: i128) -> Change {
 
 /// Version 0.3 does not read origins. It needs an empty copy to see that the share of this replica has begun again.
 fn push_share(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, change: Change) {
-    let has_own = |state: &State<'_>| state.live.iter().any(|entry| entry.dot.slot() == plan.writer.me);
+    let has_own = |state: &State<'_>| {
+        state.live.iter().any(|entry| entry.dot.slot() == plan.writer.me && Value::is_count(entry.value))
+    };
     if !cell_of(seen, kind).is_some_and(has_own) {
         let (key, start) = (removal_key(plan.name, plan.key), Share::empty(kind, plan.writer));
         let register = cell_of(seen, FieldKind::Contested).into_iter().flat_map(|register| &register.live);
@@ -309,7 +331,8 @@ pub(crate) fn take_over(
     replaced: &mut BTreeSet<Dot>,
 ) -> u64 {
     let (Some(share), Some(cell)) = (op.value.as_mut(), document.cell(&op.key)) else { return 0 };
-    let inherited = || cell.valued().filter(|entry| is_inherited(&entry.dot));
+    let inherited =
+        || cell.valued().filter(|entry| is_inherited(&entry.dot) && entry.value.is_some_and(Value::is_count));
     // The copies of removed shares name their replicas. They would not count against the heir's share.
     let has_copies = || removal_beside(cell.key).is_some_and(|(_, key)| cell_at(document, &key).has_value());
     if inherited().next().is_none() || has_copies() {
@@ -445,9 +468,10 @@ impl Assignment {
     /// The sum of the seen shares that are now a part of another share of their node: see [`take_over`].
     fn inherited(&self, live: &[Share], removed: &[Share]) -> i128 {
         let writers: BTreeSet<u64> = live.iter().map(|share| share.writer).collect();
+        let nodes: BTreeSet<u64> = live.iter().map(|share| share.node).collect();
         let has_heir = |copy: &Share| live.iter().any(|share| share.may_contain(copy));
         let was_removed = |copy: &Share| removed.iter().any(|share| share.node == copy.node);
-        let gone = self.seen.iter().filter(|copy| !writers.contains(&copy.writer));
+        let gone = self.seen.iter().filter(|copy| !writers.contains(&copy.writer) && nodes.contains(&copy.node));
         gone.filter(|copy| has_heir(copy) && !was_removed(copy)).map(|copy| copy.net).sum()
     }
 }
@@ -470,8 +494,10 @@ fn copy_shares<'c>(document: &dyn Lookup, writer: &Writer<'_>, removed: impl Ite
     let mut copies = Copies::new();
     for key in removed.filter(|_| !writer.saves_room) {
         let Some((kind, beside)) = removal_beside(key) else { continue };
-        let shares = State::at(document, key, writer.replica_table).live;
-        copies.entry(beside).or_default().extend(shares.iter().map(|share| Share::copy(kind, share, writer)));
+        let live = State::at(document, key, writer.replica_table).live;
+        let mut shares = Vec::from_iter(live.iter().map(|entry| (kind, entry)));
+        split_off_oldest(&mut shares);
+        copies.entry(beside).or_default().extend(shares.iter().map(|(_, share)| Share::copy(kind, share, writer)));
     }
     copies
 }
@@ -479,23 +505,45 @@ fn copy_shares<'c>(document: &dyn Lookup, writer: &Writer<'_>, removed: impl Ite
 fn store_copies(document: &dyn Lookup, copies: Copies) -> impl Iterator<Item = PlannedOp> {
     copies.into_iter().filter(|(_, new)| !new.is_empty()).map(move |(key, new)| {
         let cell = cell_at(document, &key);
-        let all = newest(read_copies(cell.packed).iter().chain(&new));
-        PlannedOp { value: Some(Value::Bytes(encode_shares(all.values())).encode()), ..PlannedOp::removal_of(cell) }
+        let mut all = newest(read_copies(cell.packed).iter().chain(&new));
+        if let excess @ 1.. = all.len().saturating_sub(COPIES_MAX) {
+            let new = newest(&new);
+            all.extract_if(.., |writer, _| !new.contains_key(writer)).take(excess).for_each(drop);
+        }
+        PlannedOp {
+            value: Some(Value::Bytes(encode_shares(all.values().take(COPIES_MAX))).encode()),
+            ..PlannedOp::removal_of(cell)
+        }
     })
 }
 
 /// Gives each counter of a field the copies of its removed shares. `cells` must be sorted by key.
 pub(crate) fn attach_copies<'a>(seen: &mut [TypedCell<'a>], cells: &[CellRef<'a>]) {
     for cell in seen {
-        let at = removal_beside(cell.key).and_then(|(_, key)| cells.binary_search_by(|it| it.key.cmp(&key)).ok());
-        cell.removed = at.map_or(&[], |at| cells[at].packed);
+        if let Some((kind, key)) = removal_beside(cell.key)
+            && let Ok(at) = cells.binary_search_by(|it| it.key.cmp(&key))
+        {
+            attach(cell, kind, cells[at]);
+        }
     }
+}
+
+/// Gives a counter of this kind the copies of its removed shares, and hides the folds that they cancel.
+pub(super) fn attach<'a>(cell: &mut TypedCell<'a>, kind: FieldKind, copies: CellRef<'a>) {
+    cell.removed = copies.packed;
+    cell.state.live.retain(|entry| {
+        let is_cancelled = Fold::of(entry).is_some_and(|fold| fold.is_cancelled(kind, &read_copies(copies.packed)));
+        cell.hidden.extend(is_cancelled.then_some(*entry));
+        !is_cancelled
+    });
 }
 
 /// True if no count depends on this cell with copies. It can be removed once no concurrent increment can arrive.
 pub fn is_needless(document: &dyn Lookup, cell: CellRef<'_>, replica_table: &ReplicaTable) -> bool {
-    let (shares, assignments) = beside(document, cell, replica_table);
-    are_needless(&read_copies(cell.packed), &shares, &assignments)
+    let ((entries, assignments), removed) = (beside(document, cell, replica_table), read_copies(cell.packed));
+    let shares = Vec::from_iter(entries.iter().map(|(kind, entry)| Share::of(*kind, entry)));
+    are_needless(&removed, &shares, &assignments)
+        && !entries.iter().any(|(kind, entry)| Fold::of(entry).is_some_and(|fold| fold.is_cancelled(*kind, &removed)))
 }
 
 /// Members whose writes have not arrived, and may be concurrent with any removal.
@@ -504,33 +552,44 @@ pub struct AbsentMembers(BTreeSet<u64>);
 
 impl<'a> FromIterator<&'a NodeId> for AbsentMembers {
     fn from_iter<T: IntoIterator<Item = &'a NodeId>>(nodes: T) -> Self {
-        Self(nodes.into_iter().map(|node| xxh3_64(&node.0)).collect())
+        Self(nodes.into_iter().map(NodeId::key).collect())
     }
 }
 
 /// True if a count could depend on this cell with copies once an absent member returns. The member may have added to a
 /// share that was removed, or have assigned a value when it knew an earlier count of a share that is still there.
 pub fn is_awaited(document: &dyn Lookup, cell: CellRef<'_>, table: &ReplicaTable, absent: &AbsentMembers) -> bool {
-    let (shares, _) = beside(document, cell, table);
-    let is_live = |copy: &Share| shares.iter().any(|share| share.writer == copy.writer);
+    let (entries, _) = beside(document, cell, table);
+    let writers = BTreeSet::from_iter(entries.iter().map(|(kind, entry)| Share::of(*kind, entry).writer));
+    let is_live = |copy: &Share| writers.contains(&copy.writer);
     !absent.0.is_empty() && read_copies(cell.packed).iter().any(|copy| absent.0.contains(&copy.node) || is_live(copy))
 }
 
+/// True if this cell with copies may have to cancel a [`fold`] that an absent voter has not sent yet. `marks` has the
+/// [keys](NodeId::key) of the forgotten nodes.
+pub fn may_cancel_fold(cell: CellRef<'_>, marks: &BTreeMap<u64, u64>) -> bool {
+    read_copies(cell.packed).iter().any(|copy| copy.node == fold::NO_NODE || marks.contains_key(&copy.node))
+}
+
 /// The shares and the assignments of the counter to which this cell with copies belongs.
-fn beside(document: &dyn Lookup, cell: CellRef<'_>, replica_table: &ReplicaTable) -> (Vec<Share>, Vec<Assignment>) {
+fn beside<'a>(
+    document: &'a dyn Lookup,
+    cell: CellRef<'_>,
+    replica_table: &ReplicaTable,
+) -> (Vec<(FieldKind, Live<'a>)>, Vec<Assignment>) {
     let Some(CellKey { field, sub, .. }) = CellKey::decode(cell.key) else { return Default::default() };
     let key = sub.get(1..).map(String::from_utf8_lossy);
     let live = |kind| State::at(document, &map::register_cell(field, kind, key.as_deref()), replica_table).live;
-    let shares = [FieldKind::GCounter, FieldKind::PnCounter]
-        .map(|kind| live(kind).iter().map(|entry| Share::of(kind, entry)).collect::<Vec<_>>());
+    let shares = KINDS.map(|kind| Vec::from_iter(live(kind).into_iter().map(|entry| (kind, entry))));
     (shares.concat(), live(FieldKind::Contested).iter().filter_map(|it| Assignment::decode(it.value)).collect())
 }
 
 /// True if no count depends on the copies in `removed`, now or after further increments.
 fn are_needless(removed: &[Share], live: &[Share], assignments: &[Assignment]) -> bool {
     let seen: Vec<_> = assignments.iter().map(|assignment| newest(&assignment.seen)).collect();
+    let writers = BTreeSet::from_iter(live.iter().map(|share| share.writer));
     newest(removed).values().all(|copy| {
-        let counts = copy.net != 0 && live.iter().any(|share| share.writer == copy.writer);
+        let counts = copy.net != 0 && writers.contains(&copy.writer);
         let is_outdated = |seen: &BTreeMap<u64, Share>| match seen.get(&copy.writer) {
             Some(own) => own.version > copy.version,
             None => !counts,
@@ -574,6 +633,18 @@ fn read_copies(packed: &[u8]) -> Vec<Share> {
 // Copies
 
 const SHARE_BYTES: usize = 40;
+/// This many copies fit into a value.
+const COPIES_MAX: usize = 26_000;
+
+/// Takes out the shares whose copies do not fit. The writers of the oldest are the least likely to still be counting,
+/// so these are removed without a copy.
+fn split_off_oldest<'s, 'a>(shares: &mut Vec<(FieldKind, &'s Live<'a>)>) -> Vec<(FieldKind, &'s Live<'a>)> {
+    if shares.len() <= COPIES_MAX {
+        return Vec::new();
+    }
+    shares.sort_by_key(|(_, entry)| Reverse(entry.rank()));
+    shares.split_off(COPIES_MAX)
+}
 
 /// A share of a counter, or a copy of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -592,10 +663,13 @@ struct Share {
 impl Share {
     fn new(kind: FieldKind, replica: ReplicaId, version: u64, net: i128) -> Self {
         let writer = xxh3_64_with_seed(&replica.to_bytes(), kind.tag().into());
-        Self { node: xxh3_64(&replica.node.0), writer, version, net, origin: None }
+        Self { node: replica.node.key(), writer, version, net, origin: None }
     }
 
     fn of(kind: FieldKind, entry: &Live<'_>) -> Self {
+        if let Some(fold) = Fold::of(entry) {
+            return fold.as_share(kind);
+        }
         let share = Self::new(kind, entry.replica, 2 * entry.dot.seq() + 1, net(entry.value));
         Self { origin: Origin::of(entry.replica, entry.value), ..share }
     }
@@ -619,7 +693,11 @@ impl Share {
     /// A copy that `writer` stores. The entries of its own transaction have no final seq yet.
     fn copy(kind: FieldKind, entry: &Live<'_>, writer: &Writer<'_>) -> Self {
         let (share, version_max) = (Self::of(kind, entry), 2 * writer.versioning.next_seq);
-        if entry.replica == writer.id() { Self { version: share.version.min(version_max), ..share } } else { share }
+        if entry.replica == writer.id() && Value::is_count(entry.value) {
+            Self { version: share.version.min(version_max), ..share }
+        } else {
+            share
+        }
     }
 }
 

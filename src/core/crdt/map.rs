@@ -77,8 +77,9 @@ pub(crate) fn key_cells<'a>(
     let found = kinds.filter_map(|kind| {
         let cell = document.cell(&key_cell(field, kind, key)).filter(CellRef::has_value)?;
         let copies = kind.is_counter().then(|| document.cell(&counter::removal_key(field, Some(key)))).flatten();
-        let removed = copies.map(|copies| copies.packed).unwrap_or_default();
-        Some(TypedCell { removed, ..TypedCell::new(kind, &[], cell.key, State::of(cell, table)) })
+        let mut cell = TypedCell::new(kind, &[], cell.key, State::of(cell, table));
+        copies.into_iter().for_each(|copies| counter::attach(&mut cell, kind, copies));
+        Some(cell)
     });
     found.collect()
 }

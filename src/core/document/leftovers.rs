@@ -16,7 +16,7 @@ use super::view::{DocumentView, EXISTENCE_KEY, Sibling, print_dot};
 use crate::clock::{ReplicaTable, Slot};
 use crate::crdt::cell::{CellKey, CellRef, EntryRef, is_removed_shares};
 use crate::crdt::collaborative::CHANGES;
-use crate::crdt::{FieldKind, Value, map};
+use crate::crdt::{FieldKind, Value, counter, map};
 
 /// True if no creation of the document is left. An expired document still has its creation.
 pub fn is_deleted(document: &Document) -> bool {
@@ -44,7 +44,8 @@ impl LostEdits {
     pub fn of(collection: &str, document: &Document, schema: &Schema, replica_table: &ReplicaTable) -> Self {
         let mut by_replica = BTreeMap::<Slot, Vec<_>>::new();
         for (key, cell) in edited(collection, document, schema) {
-            cell.valued().for_each(|entry| by_replica.entry(entry.dot.slot()).or_default().push((key, entry)));
+            let written = cell.valued().filter(|entry| !counter::is_fold(cell.key, entry.value.unwrap_or_default()));
+            written.for_each(|entry| by_replica.entry(entry.dot.slot()).or_default().push((key, entry)));
         }
         let mut lost = Self::default();
         by_replica.values().for_each(|entries| lost.add(entries, schema, replica_table));

@@ -30,6 +30,7 @@ pub(crate) mod edit;
 pub mod evolution;
 pub mod expiry;
 mod field;
+pub(crate) mod folding;
 mod infer;
 pub mod json;
 #[allow(missing_docs, reason = "only our own crates use it")]

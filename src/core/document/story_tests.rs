@@ -17,6 +17,7 @@ use crate::crdt::collaborative::{Cells, Draft};
 use crate::crdt::text::{self, TextEdit};
 use crate::crdt::{FieldKind, Value};
 
+mod folds;
 mod replicated_document;
 mod types;
 

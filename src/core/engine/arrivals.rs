@@ -38,6 +38,8 @@ struct Arrival {
 #[derive(Debug, Default)]
 pub struct Arrivals {
     by_replica: BTreeMap<Slot, Vec<Arrival>>,
+    /// By slot: all arrivals of a replica that has ended, as one.
+    ended: Vec<Option<Arrival>>,
     /// The clock after the last catch-up.
     caught_up: Clock,
     hooks: Hooks,
@@ -51,7 +53,12 @@ impl Arrivals {
     /// Records when the ops of a replica up to `seq` arrived.
     pub(super) fn note(&mut self, replica: Slot, seq: u64, live: bool, now: Now) {
         // Most replicas have ended, and get no second arrival.
-        let arrivals = self.by_replica.entry(replica).or_insert_with(|| Vec::with_capacity(1));
+        let arrivals = self.by_replica.entry(replica).or_insert_with(|| {
+            self.ended
+                .get_mut(replica.index())
+                .and_then(Option::take)
+                .map_or_else(|| Vec::with_capacity(1), |it| vec![it])
+        });
         match arrivals.last_mut() {
             Some(last) if last.seq >= seq => {}
             // The later time counts, so that no op seems older than it is.
@@ -65,9 +72,23 @@ impl Arrivals {
         }
     }
 
+    /// Merges the arrivals of each replica that has ended for good, which takes a fraction of the memory.
+    pub(super) fn end(&mut self, has_ended: impl Fn(Slot) -> bool) {
+        for (slot, arrivals) in self.by_replica.extract_if(.., |slot, _| has_ended(*slot)) {
+            self.ended.resize(self.ended.len().max(slot.index() + 1), None);
+            let merge = |a: Arrival, b: Arrival| Arrival { first_us: a.first_us, live: a.live && b.live, ..b };
+            self.ended[slot.index()] = arrivals.into_iter().reduce(merge);
+        }
+    }
+
+    fn of_replica(&self, replica: Slot) -> &[Arrival] {
+        let ended = || self.ended.get(replica.index()).map_or(&[][..], Option::as_slice);
+        self.by_replica.get(&replica).map_or_else(ended, Vec::as_slice)
+    }
+
     /// The arrival of an op. `None` if this node does not have the op.
     fn of(&self, dot: Dot) -> Option<Arrival> {
-        let arrivals = self.by_replica.get(&dot.slot())?;
+        let arrivals = self.of_replica(dot.slot());
         arrivals.get(arrivals.partition_point(|arrival| arrival.seq < dot.seq())).copied()
     }
 
@@ -79,7 +100,7 @@ impl Arrivals {
     /// The last op of a replica that this node had at this time of its monotonic clock. It can be too low by the ops of
     /// 100 ms, or of an eighth of the time since then.
     pub fn seq_at(&self, replica: Slot, at_ms: u64) -> u64 {
-        let arrivals = self.by_replica.get(&replica).map_or(&[][..], Vec::as_slice);
+        let arrivals = self.of_replica(replica);
         let until = arrivals.partition_point(|arrival| arrival.at_us / 1_000 <= at_ms);
         arrivals[..until].last().map_or(0, |arrival| arrival.seq)
     }

@@ -72,6 +72,9 @@ impl Config {
 pub struct Expiry {
     /// The member expires when the voters have not reached it for this long, in ms.
     pub after_ms: u64,
+    /// An ephemeral member is [forgotten](super::members::forgetting) this long after its end, in ms. The default is a
+    /// day, which outlasts most outages of a network.
+    pub forget_ms: u64,
     /// True for a host that is not expected to return. It never votes, its loss raises no alert, and its worker, its
     /// instances and its capacity end with it.
     pub is_ephemeral: bool,
@@ -79,9 +82,9 @@ pub struct Expiry {
 
 impl Expiry {
     /// Three days, as in Consul.
-    pub const PERMANENT: Self = Self { after_ms: 72 * 3_600_000, is_ephemeral: false };
+    pub const PERMANENT: Self = Self { after_ms: 72 * 3_600_000, forget_ms: 24 * 3_600_000, is_ephemeral: false };
     /// Five minutes.
-    pub const EPHEMERAL: Self = Self { after_ms: 300_000, is_ephemeral: true };
+    pub const EPHEMERAL: Self = Self { after_ms: 300_000, is_ephemeral: true, ..Self::PERMANENT };
 }
 
 impl Default for Expiry {

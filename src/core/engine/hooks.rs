@@ -229,6 +229,7 @@ mutants! {
     ManualTakenOver, "manual-taken-over", "a standby takes a VM with manual failover from its host";
     AutoAtOnce, "auto-at-once", "a VM gets automatic failover before its supervisor knows of it";
     ExpiredMemberIgnored, "expired-member-ignored", "a counter forgets its removed increments although an expired member may return";
+    FoldedEarly, "folded-early", "the shares of forgotten members are folded before all members have reported";
     ReturningHostForgotten, "returning-host-forgotten", "the drain and the capacity of an ephemeral host end with its expiry";
     RenewalLost, "renewal-lost", "an expired document is freed although a member that is away may renew it";
     DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";

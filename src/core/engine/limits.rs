@@ -96,9 +96,6 @@ pub struct Limits {
     /// Clean-ups stop waiting for a member that has lacked ops for this long, in ms. The member loses nothing, but its
     /// next catch-up compares the whole state. The default is longer than a reboot.
     pub away_ms: u64,
-    /// Clean-ups stop waiting for an ephemeral member this long after its expiry, in ms. Until then, it returns with its
-    /// drain, its capacity and exact counts. The default is a day, which outlasts most outages of a network.
-    pub forget_ms: u64,
     /// The time for which an edit that has lost against a deletion is kept, in ms. The default is a week, so that a
     /// person can see its conflict.
     pub leftovers_ms: u64,
@@ -174,7 +171,6 @@ impl Default for Limits {
             self_check_ms: 30_000,
             collect_ms: 5_000,
             away_ms: HOUR_MS,
-            forget_ms: 24 * HOUR_MS,
             leftovers_ms: 7 * 24 * HOUR_MS,
             departed_ms: 30 * 24 * HOUR_MS,
             whole_clock_rows: 16,

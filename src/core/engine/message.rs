@@ -74,8 +74,15 @@ pub struct Digests {
 /// Why a node refuses another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    OtherCluster { ours: ClusterId },
-    NameTaken { name: String, by: NodeId },
+    OtherCluster {
+        ours: ClusterId,
+    },
+    NameTaken {
+        name: String,
+        by: NodeId,
+    },
+    /// Since version 3 of the protocol. See [`forgetting`](super::members::forgetting).
+    Forgotten,
 }
 
 /// A message between two nodes. Decoding translates the sender's slots to the receiver's slots.

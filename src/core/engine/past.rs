@@ -195,10 +195,10 @@ impl ClockReports {
         });
     }
 
-    pub(super) fn forget(&mut self, node: &NodeId) {
-        self.waiting.remove(node);
-        self.heard.remove(node);
-        self.ahead_ms.remove(node);
+    pub(super) fn forget(&mut self, is_gone: impl Fn(&NodeId) -> bool) {
+        self.waiting.retain(|node, _| !is_gone(node));
+        self.heard.retain(|node, _| !is_gone(node));
+        self.ahead_ms.retain(|node, _| !is_gone(node));
     }
 }
 

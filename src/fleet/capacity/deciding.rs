@@ -41,7 +41,8 @@ impl<H: Host> Capacities<H> {
             let tests = is_tested.then(|| (ESCROW.to_owned(), before.cloned()));
             let decision = Decision {
                 tests: tests.into_iter().collect(),
-                set: vec![(ESCROW.to_owned(), Some(json!(next)))],
+                // The voters free a register only without a value.
+                set: vec![(ESCROW.to_owned(), (next != Escrow::default()).then(|| json!(next)))],
                 ..Decision::default()
             };
             match decide(&self.host, self.host.draw(), &address, &decision).await {

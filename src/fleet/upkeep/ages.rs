@@ -5,11 +5,12 @@
 //! at least as old as the first note that covers it. This stays true if the file is old or was copied from another
 //! node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_core::clock::{Clock, Slot};
 use folkmoot_core::document::{Document, EntryRef};
 use folkmoot_core::engine::{Now, Replica};
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,9 @@ pub struct Ages {
     /// The monotonic time from which this start counts, in ms.
     #[serde(skip)]
     started_ms: u64,
+    /// The clock at the last note of this start, and the replicas that have notes.
+    #[serde(skip)]
+    noted: (Clock, BTreeSet<Slot>),
 }
 
 /// Takes notes while the node has data whose age matters.
@@ -51,7 +55,6 @@ pub(super) async fn keep_notes<H: UpkeepHost>(host: H) {
         has_any([messages::COLLECTION, tasks::COLLECTION])
             || is_voter(replica) && has_any(records::COLLECTIONS)
             || state.leftovers_from(Bound::Unbounded).next().is_some()
-            || replica.members().latest_expiry().is_some()
             || expiring_collections(replica).next().is_some()
     };
     loop {
@@ -96,8 +99,13 @@ impl Ages {
     pub fn note(&mut self, replica: &Replica, now: Now) {
         let total_ms = self.total_ms(now);
         let (state, mut earlier) = (replica.state(), std::mem::take(&mut self.notes));
-        // In an old cluster, most replicas have no entries left whose age could matter.
-        for (slot, seq) in state.clock().iter().filter(|(slot, _)| state.has_entries_of(*slot)) {
+        let (clock, slots) = &mut self.noted;
+        slots.extend(state.clock().above(clock).map(|(slot, _)| slot));
+        clock.clone_from(state.clock());
+        // In an old cluster, most replicas are forgotten, or have no entries left whose age could matter.
+        let is_forgotten = |slot| replica.members().is_forgotten(&state.replica_table().id(slot).node);
+        slots.retain(|slot| state.has_entries_of(*slot) && !is_forgotten(*slot));
+        for (slot, seq) in slots.iter().map(|slot| (*slot, clock.get(*slot))) {
             let name = state.replica_table().name(slot);
             let notes = self.notes.entry(name.to_owned()).or_insert(earlier.remove(name).unwrap_or_default());
             if notes.last().is_none_or(|(last, _)| *last < seq) {
@@ -117,8 +125,12 @@ impl Ages {
 
     /// An entry is at least this old.
     pub(super) fn of_entry(&self, replica: &Replica, entry: &EntryRef<'_>, now: Now) -> u64 {
-        let notes = self.notes.get(replica.state().replica_table().name(entry.dot.slot()));
-        let note = notes.and_then(|notes| notes.get(notes.partition_point(|(seq, _)| *seq < entry.dot.seq())));
+        let (table, marks) = (replica.state().replica_table(), replica.members().marks());
+        // A forgotten node has no notes. What it wrote before its mark is at least as old as that.
+        let mark = marks.of(&table.id(entry.dot.slot()).node).and_then(|number| marks.write_of(number));
+        let dot = mark.filter(|(at, _)| entry.at < *at).map_or(entry.dot, |(_, dot)| dot);
+        let notes = self.notes.get(table.name(dot.slot()));
+        let note = notes.and_then(|notes| notes.get(notes.partition_point(|(seq, _)| *seq < dot.seq())));
         note.map_or(0, |(_, at_ms)| self.total_ms(now).saturating_sub(*at_ms))
     }
 

@@ -19,11 +19,10 @@ use folkmoot_core::document::Document;
 use folkmoot_core::document::expiry::marks;
 use folkmoot_core::engine::{Mutant, Now, Replica};
 
-use super::departed::may_return;
-use super::leftovers::{Rounds, Sweep, pause_ms};
+use super::UpkeepHost;
+use super::leftovers::{Rounds, Sweep};
 use super::sweep::{STEP_EVERY, Step, sweep_step, turn};
 use super::waiting::tick;
-use super::{Ages, UpkeepHost};
 
 /// A round takes at least this long. With other members, it takes about 5 s, because they send their clocks at this
 /// interval.
@@ -88,17 +87,18 @@ struct Absent {
     of_counters: AbsentMembers,
     /// Rises with each change of `all`.
     changes: u64,
-    /// The counts of the members when `all` was made, and the time at which it must be made again anyway, in ms. An old
-    /// cluster has many expired members, so most steps must not visit them.
-    made_for: ([u64; 3], u64),
+    /// The counts of the members when `all` was made. There can be many expired ones, so most steps must not visit them.
+    made_for: [u64; 3],
+    /// True if one of them is permanent.
+    has_permanent: bool,
 }
 
 impl Absent {
     /// Returns true if a member is back.
-    fn update(&mut self, replica: &Replica, ages: &Ages, now: Now) -> bool {
+    fn update(&mut self, replica: &Replica) -> bool {
         let (members, membership, away) = (replica.members(), replica.membership(), replica.membership().away());
         let counts = [members.departure_count(), members.present_len() as u64, members.expired().len() as u64];
-        let is_current = self.made_for.0 == counts && now.mono_ms() < self.made_for.1 && self.away.keys().eq(&away);
+        let is_current = self.made_for == counts && self.away.keys().eq(&away);
         self.away.retain(|node, _| away.contains(node));
         // A member whose disk hangs is away, but still gets the writes of others.
         for node in away {
@@ -110,9 +110,10 @@ impl Absent {
             return false;
         }
         let is_ignored = replica.config().hooks.planted(Mutant::ExpiredMemberIgnored);
-        let expired = members.expired().filter(|node| may_return(replica, ages, node, now) && !is_ignored);
+        let expired = members.expired().filter(|_| !is_ignored);
         let before = std::mem::replace(&mut self.all, self.away.keys().chain(expired).copied().collect());
-        (self.of_counters, self.made_for) = (self.all.iter().collect(), (counts, now.mono_ms() + pause_ms(replica)));
+        (self.of_counters, self.made_for) = (self.all.iter().collect(), counts);
+        self.has_permanent = self.all.iter().any(|node| !members.is_ephemeral(node));
         self.changes += u64::from(before != self.all);
         before.difference(&self.all).any(|node| members.is_present(node))
     }
@@ -123,7 +124,7 @@ impl Cleanup {
     pub fn step<H: UpkeepHost>(&mut self, host: &H, now: Now) {
         let ages = host.tables().ages();
         // A member that is back has missed the earlier rounds.
-        if host.look(|replica| self.absent.update(replica, &ages, now)) {
+        if host.look(|replica| self.absent.update(replica)) {
             (self.round, self.finished) = Default::default();
         }
         let has_ended = !self.is_sweeping() && self.finish_round(host);
@@ -131,7 +132,13 @@ impl Cleanup {
             self.free_expired(host);
         }
         let old = host.look(|replica| self.old(replica).cloned());
-        let rounds = Rounds { has_ended, old, absent: &self.absent.of_counters, absent_changes: self.absent.changes };
+        let rounds = Rounds {
+            has_ended,
+            old,
+            absent: &self.absent.of_counters,
+            absent_changes: self.absent.changes,
+            may_lack_fold: self.absent.has_permanent,
+        };
         self.leftovers.step(host, &rounds, &ages, now);
     }
 

@@ -2,19 +2,18 @@
 //! capacity of an ephemeral one.
 //!
 //! An ephemeral host that has only expired may be back in a minute, and is then the same host. So its worker, with its
-//! drain, and its capacity stay hidden for `Limits::forget_ms`, unless a new host needs the name.
+//! drain, and its capacity stay hidden until it is forgotten, unless a new host needs the name.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::{Address, Document};
-use folkmoot_core::engine::members::member::{self, DEPARTURE};
-use folkmoot_core::engine::{Liveness, Mutant, Now, Replica};
+use folkmoot_core::engine::{Liveness, Mutant, Replica};
 
+use super::UpkeepHost;
 use super::sweep::{Step, delete, is_first_voter, sweep};
 use super::waiting::{at_most, until_members};
-use super::{Ages, UpkeepHost};
 use crate::capacity::CapacityError;
 use crate::services::{INSTANCES, instance};
 use crate::{capacity, workers};
@@ -22,21 +21,20 @@ use crate::{capacity, workers};
 /// The pause between two sweeps.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// While the members stay the same, the node sweeps this often within `Limits::forget_ms`.
-const SWEEPS_PER_FORGETTING: u64 = 24;
+/// While the members stay the same, the node sweeps at this interval.
+const PAUSE: Duration = Duration::from_secs(3_600);
 
 pub(super) async fn remove_leftovers<H: UpkeepHost>(host: H) {
     let counts = |replica: &Replica| {
         let members = replica.members();
         (members.departure_count(), members.present_len(), members.expired().len())
     };
-    let pause = Duration::from_millis(host.look(|replica| replica.config().limits.forget_ms) / SWEEPS_PER_FORGETTING);
     loop {
         until_members(&host, |replica| replica.members().departure_count() > 0 && is_first_voter(replica)).await;
         let before = host.look(counts);
         let may_decide = |it: &Replica| it.membership().has_quorum() && it.membership().is_up_to_date(host.now());
         if host.look(may_decide) && sweep_all(&host).await {
-            at_most(&host, pause, until_members(&host, |replica| counts(replica) != before)).await;
+            at_most(&host, PAUSE, until_members(&host, |replica| counts(replica) != before)).await;
         }
         host.sleep(AGAIN).await;
     }
@@ -44,17 +42,15 @@ pub(super) async fn remove_leftovers<H: UpkeepHost>(host: H) {
 
 /// Returns true if nothing was left over. Otherwise the next sweep checks that it is gone.
 async fn sweep_all<H: UpkeepHost>(host: &H) -> bool {
-    let ages = host.tables().ages();
     let is_left_over = |replica: &Replica, name: &str, document: &Document| match name.split_once('/') {
         Some((INSTANCES, _)) => instance::is_orphaned(replica, document),
-        worker => worker.is_some_and(|(_, worker)| has_ended(replica, &ages, worker, host.now())),
+        worker => worker.is_some_and(|(_, worker)| has_ended(replica, worker)),
     };
     // The voters keep rights and reservations apart from the document. A later host with this name would get them.
     let capacities = capacity::Capacities::on(host.clone());
     for name in host.names(&format!("{}/", capacity::COLLECTION)) {
         let worker = &name[capacity::COLLECTION.len() + 1..];
-        if host.look(|replica| has_ended(replica, &ages, worker, host.now())) && capacities.clear(worker).await.is_err()
-        {
+        if host.look(|replica| has_ended(replica, worker)) && capacities.clear(worker).await.is_err() {
             return false;
         }
     }
@@ -77,9 +73,9 @@ async fn sweep_all<H: UpkeepHost>(host: &H) -> bool {
 
 /// True if the worker is the host of an ephemeral member that is gone for good. If a new host has the name, that host
 /// removes the worker. Another member might remove it a moment too late, together with what the new host has written.
-fn has_ended(replica: &Replica, ages: &Ages, worker: &str, now: Now) -> bool {
+fn has_ended(replica: &Replica, worker: &str) -> bool {
     let is_kept =
-        |node| may_return(replica, ages, &node, now) && !replica.config().hooks.planted(Mutant::ReturningHostForgotten);
+        |node| replica.members().has_expired(&node) && !replica.config().hooks.planted(Mutant::ReturningHostForgotten);
     departed_host(replica, worker).is_some_and(|node| !is_kept(node) && !is_in_use(replica, worker))
 }
 
@@ -129,11 +125,4 @@ pub async fn free_name<H: UpkeepHost>(host: &H, worker: &str, is_new: bool) -> R
         left.filter_map(|name| Address::parse(name).ok()).collect()
     };
     Ok(host.remove_by(select, delete)?)
-}
-
-/// True if the member has expired, and the clean-ups still allow for its return.
-pub(super) fn may_return(replica: &Replica, ages: &Ages, node: &NodeId, now: Now) -> bool {
-    let expired_ms = || ages.of(replica, replica.state().document(&member::name(*node))?, DEPARTURE, now);
-    replica.members().has_expired(node)
-        && (!replica.members().is_ephemeral(node) || expired_ms() < Some(replica.config().limits.forget_ms))
 }

@@ -11,7 +11,7 @@ use std::ops::Bound;
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::cell::is_removed_shares;
-use folkmoot_core::crdt::counter::{AbsentMembers, is_awaited, is_needless};
+use folkmoot_core::crdt::counter::{AbsentMembers, is_awaited, is_needless, may_cancel_fold};
 use folkmoot_core::document::{CellRef, Document, EntryRef, leftovers};
 use folkmoot_core::engine::state::Deleted;
 use folkmoot_core::engine::{Now, Replica};
@@ -23,7 +23,7 @@ use super::{Ages, UpkeepHost};
 const TURNS_MAX: u64 = 4;
 
 /// The time between two sweeps if nothing waits for the rounds, in ms. By default, that is an hour.
-pub(super) fn pause_ms(replica: &Replica) -> u64 {
+fn pause_ms(replica: &Replica) -> u64 {
     replica.config().limits.leftovers_ms / (7 * 24)
 }
 
@@ -34,6 +34,8 @@ pub(super) struct Rounds<'a> {
     pub absent: &'a AbsentMembers,
     /// Rises whenever `absent` changes.
     pub absent_changes: u64,
+    /// True if an absent member may have been a voter, and have folded shares.
+    pub may_lack_fold: bool,
     /// All ops that are concurrent with these ops have arrived, except those of the absent members.
     pub old: Option<Clock>,
 }
@@ -110,6 +112,8 @@ impl Rules<'_> {
         let records = document.live_cells().filter(|cell| is_removed_shares(cell.key));
         let records =
             records.filter(|cell| is_needless(document, *cell, table) && !is_awaited(document, *cell, table, absent));
+        let marks = replica.members().marks().by_node();
+        let records = records.filter(|cell| !(self.rounds.may_lack_fold && may_cancel_fold(*cell, marks)));
         let (mut due, waiting): (Vec<_>, Vec<_>) = records.partition(is_old);
         self.has_waiting.set(self.has_waiting.get() || !waiting.is_empty());
         // After a long partition, the edit is old when the deletion arrives.

@@ -10,6 +10,7 @@
 //! | `leases`, `capacity` | take back the work and the rights of lost holders |
 //! | `workers` | reports this host, records silences, and removes automatic workers that stay silent |
 //! | `departed` | removes what former members have left behind |
+//! | `folding` | folds the counter shares of forgotten members into one |
 //! | `disputes` | removes the conflicts, replacements and vectors that knowledge no longer needs |
 //! | `namesakes`, `announcing` | evict a lost member with this node's name; keep this node's own document right |
 //! | `ages`, `sweep`, `waiting` | what the tasks share: the ages of writes, small steps, and ways to sleep |
@@ -21,6 +22,7 @@ mod cleanup;
 mod departed;
 mod disputes;
 mod finished_tasks;
+mod folding;
 pub mod idempotency;
 mod leases;
 mod leftovers;
@@ -116,6 +118,8 @@ pub enum Note {
     Ages,
     /// The ids of other members that this node has seen alive under its own name.
     Namesakes,
+    /// The members for which the fold of counters still waits.
+    Folding,
 }
 
 /// The tables of one process.
@@ -166,6 +170,7 @@ pub fn tasks<H: UpkeepHost>(host: &H, parts: Parts<H>) -> Vec<(&'static str, Box
         ("presence", workers::record_silences(host()).boxed()),
         ("workers", workers::remove_silent_workers(host()).boxed()),
         ("departed", departed::remove_leftovers(host()).boxed()),
+        ("folding", folding::fold_shares(host()).boxed()),
         ("disputes", disputes::remove_needless(host()).boxed()),
         ("name", departed::free_own_name(host()).boxed()),
         ("namesakes", namesakes::replace_namesakes(host()).boxed()),

@@ -30,6 +30,8 @@ pub(super) struct MemberState {
     pub announced_api: Mutex<Option<ApiUrl>>,
     pub lag_totals: Mutex<Totals>,
     pub second_cluster: SecondCluster,
+    /// Set when this node has learned that it is forgotten: whether it could note that on its disk.
+    pub forgotten: tokio::sync::watch::Sender<Option<Result<(), String>>>,
 }
 
 impl NetworkListener for Members {
@@ -65,6 +67,8 @@ impl Members {
         let mut reasons = Vec::new();
         if self.node.inner.is_locked_out() {
             reasons.push(crate::KeysError::LockedOut.to_string());
+        } else if self.node.inner.forgotten_by.get().is_some() {
+            reasons.push(crate::RunError::Forgotten.to_string());
         } else if replica.membership().is_written_off() {
             reasons.push("this node is not a member: it was evicted, or it has left".to_owned());
         } else if replica.cluster().is_none() {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use folkmoot_contract::{Lag, MemberLag};
 use folkmoot_core::clock::{Clock, NodeId, ReplicaTable};
+use folkmoot_core::engine::members::forgetting::Marks;
 use folkmoot_core::engine::{Now, Replica};
 
 #[cfg(doc)]
@@ -21,14 +22,20 @@ pub(crate) struct Totals {
     clock: Clock,
     all: u64,
     by_node: BTreeMap<NodeId, u64>,
+    last_mark: u64,
 }
 
 impl Totals {
-    fn update(&mut self, clock: &Clock, table: &ReplicaTable) {
+    fn update(&mut self, clock: &Clock, table: &ReplicaTable, marks: &Marks) {
         for (slot, new, old) in clock.differences(&self.clock) {
-            for total in [&mut self.all, self.by_node.entry(table.id(slot).node).or_default()] {
+            let node = table.id(slot).node;
+            let of_node = marks.of(&node).is_none().then(|| self.by_node.entry(node).or_default());
+            for total in of_node.into_iter().chain([&mut self.all]) {
                 *total = *total - old + new;
             }
+        }
+        if std::mem::replace(&mut self.last_mark, marks.last()) != marks.last() {
+            self.by_node.retain(|node, _| marks.of(node).is_none());
         }
         self.clock.clone_from(clock);
     }
@@ -56,7 +63,7 @@ impl Members {
             (counts, of_former)
         };
         let mut totals = self.state.lag_totals.lock();
-        totals.update(&newest, table);
+        totals.update(&newest, table, replica.members().marks());
         let written = members.iter().map(|(id, _)| totals.by_node.get(*id).copied().unwrap_or(0));
         let (voters, now) = (replica.ballots().voters(), self.node.now());
         let rows = members.iter().zip(written).map(|(&(id, member), written)| {

@@ -152,6 +152,7 @@ impl Members {
             error = self.refused_by_peer() => error,
             error = self.cannot_join() => error,
             error = self.stopped_by_claim() => error,
+            error = self.forgotten() => error,
             dropped = self.node.supervisor().dropped() => dropped.into(),
         }
     }

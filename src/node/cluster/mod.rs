@@ -3,6 +3,7 @@
 pub mod access;
 pub(crate) mod ballots;
 pub(crate) mod error;
+pub(crate) mod forgotten;
 pub(crate) mod gate;
 pub(crate) mod handle;
 pub mod keys;

@@ -25,6 +25,7 @@ use crate::store::durable;
 
 /// The file of [`Note::Namesakes`] in the data directory.
 const NAMESAKES: &str = "namesakes";
+const FOLDING: &str = "folding";
 
 impl Host for DataNode {
     type Time = Instant;
@@ -181,6 +182,7 @@ impl UpkeepHost for DataNode {
         match note {
             Note::Ages => dir.ages().ok()?,
             Note::Namesakes => std::fs::read(dir.path().join(NAMESAKES)).ok(),
+            Note::Folding => std::fs::read(dir.path().join(FOLDING)).ok(),
         }
     }
 
@@ -188,11 +190,11 @@ impl UpkeepHost for DataNode {
         let saving = self.state.saving.clone().lock_owned().await;
         let Some(dir) = self.state.dir.upgrade().filter(|_| !self.inner.is_stopping()) else { return Ok(()) };
         run_blocking(move || {
+            let write = |name| durable::write_file(&dir.path().join(name), &bytes, 0o600).map_err(|it| it.to_string());
             let saved = match note {
                 Note::Ages => dir.save_ages(&bytes).map_err(|error| error.to_string()),
-                Note::Namesakes => {
-                    durable::write_file(&dir.path().join(NAMESAKES), &bytes, 0o600).map_err(|error| error.to_string())
-                }
+                Note::Namesakes => write(NAMESAKES),
+                Note::Folding => write(FOLDING),
             };
             drop((dir, saving));
             saved

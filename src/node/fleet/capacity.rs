@@ -37,7 +37,7 @@ impl Capacities {
         let (items, next) = self.0.host.list(COLLECTION, "", after, limit)?;
         // The capacity of an expired host is hidden, like its worker.
         let has_expired =
-            |replica: &Replica, id: &str| node_of(replica, id).is_some_and(|it| replica.members().has_expired(&it));
+            |replica: &Replica, id: &str| node_of(replica, id).is_some_and(|it| replica.members().is_hidden(&it));
         let items = items.iter().filter(|(worker, _)| !self.0.host.look(|replica| has_expired(replica, worker)));
 
         let read =

@@ -238,7 +238,7 @@ impl Workers {
     /// The document of an expired host stays, so that its drain does.
     fn has_expired(&self, worker: &Worker) -> bool {
         let node = worker.node.as_ref().filter(|_| !worker.alive).and_then(|node| node.parse().ok());
-        node.is_some_and(|node| self.node.look(|replica| replica.members().has_expired(&node)))
+        node.is_some_and(|node| self.node.look(|replica| replica.members().is_hidden(&node)))
     }
 
     fn claimed_by(&self, id: &str) -> BTreeSet<String> {

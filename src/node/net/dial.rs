@@ -251,6 +251,13 @@ impl Planner {
         self.peers.get(id).is_some_and(|peer| peer.book.is_some()) || self.spared.contains(id)
     }
 
+    /// Drops what the planner knows about nodes that can never be members again, unless they are connected.
+    pub fn forget_nodes(&mut self, is_forgotten: &dyn Fn(&NodeId) -> bool) {
+        let Self { peers, seeds, .. } = self;
+        let is_seed = |id: &NodeId| seeds.iter().any(|seed| seed.peer() == Some(*id));
+        peers.retain(|id, peer| !is_forgotten(id) || peer.attempts.waits_until().is_none() || is_seed(id));
+    }
+
     pub fn member_count(&self) -> usize {
         self.peers.values().filter(|peer| peer.book.is_some()).count() + self.spared.len()
     }

@@ -151,6 +151,12 @@ impl Handle {
         self.shared.wake.notify_one();
     }
 
+    /// Drops the addresses and the counters of nodes that can never be members again.
+    pub fn forget(&self, is_forgotten: &dyn Fn(&NodeId) -> bool) {
+        self.shared.planner.lock().forget_nodes(is_forgotten);
+        self.shared.forget(is_forgotten);
+    }
+
     /// Replaces the set of blocked peers. Their connections are closed at once, and new connections are refused in both
     /// directions. A peer that leaves the set is dialled at once.
     pub fn set_blocked(&self, peers: BTreeSet<NodeId>) {

@@ -142,6 +142,10 @@ impl Shared {
         change(peers.entry(peer).or_default())
     }
 
+    pub fn forget(&self, is_forgotten: &dyn Fn(&NodeId) -> bool) {
+        self.peers.write().retain(|id, peer| peer.sender.is_some() || !is_forgotten(id));
+    }
+
     /// From now on messages may be sent on this link.
     pub fn open(&self, peer: NodeId, sender: Arc<LinkSender>) {
         self.peers.write().entry(peer).or_default().sender = Some(sender);

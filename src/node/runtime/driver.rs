@@ -12,8 +12,8 @@ use folkmoot_core::conflict::detect::RuleCheck;
 use folkmoot_core::conflict::policy::To;
 use folkmoot_core::engine::io::Signed;
 use folkmoot_core::engine::keys::Keys;
-use folkmoot_core::engine::members::inquiry;
-use folkmoot_core::engine::message::Message;
+use folkmoot_core::engine::members::{forgetting, inquiry};
+use folkmoot_core::engine::message::{Message, Refusal};
 use folkmoot_core::engine::{Event, Input, Output, Replica};
 use tokio::sync::watch;
 use zeroize::Zeroize;
@@ -229,6 +229,9 @@ impl Runtime {
             Event::Changed(names) => {
                 if concerns_members {
                     self.write_book(replica);
+                    let has_marks = names.iter().any(|name| name.contains(forgetting::MARKS));
+                    let net = self.effects.net.iter().filter(|_| has_marks);
+                    net.for_each(|net| net.forget(&|node| replica.members().is_forgotten(node)));
                 }
                 self.ring.push(&names);
                 self.ring.set_rule_changes(replica.schemas().rule_changes());
@@ -262,6 +265,9 @@ impl Runtime {
             Event::ClusterKnown(cluster) => tracing::info!(%cluster, "this node is a member of the cluster"),
             Event::Refused { peer, refusal } => {
                 tracing::warn!(peer = %peer.short(), ?refusal, "refused by a peer");
+                if refusal == Refusal::Forgotten {
+                    self.forgotten_by.get_or_init(|| peer);
+                }
                 self.refused.send_replace(Some(refusal));
             }
             Event::ClosedGate { peer } => tracing::warn!(peer = %peer.short(), "refused a peer: {}", inquiry::CLOSED),

@@ -3,10 +3,11 @@
 use std::fmt;
 use std::panic::Location;
 use std::pin::pin;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use folkmoot_core::clock::{Clock, ReplicaId};
+use folkmoot_core::clock::{Clock, NodeId, ReplicaId};
 use folkmoot_core::engine::conflicts::Progress;
 use folkmoot_core::engine::message::Refusal;
 use folkmoot_core::engine::{Now, Replica};
@@ -72,6 +73,8 @@ pub(crate) struct Runtime {
     pub members_changed: watch::Sender<u64>,
     /// The last reason for which this node was refused.
     pub refused: watch::Sender<Option<Refusal>>,
+    /// The first peer that has said that the cluster has forgotten this node. `refused` changes afterwards.
+    pub forgotten_by: OnceLock<NodeId>,
     /// The number of calls that are in the last step of leaving the cluster. Writes are refused meanwhile.
     pub leave_calls: AtomicUsize,
 }
@@ -118,6 +121,7 @@ impl Runtime {
             conflict_listeners,
             members_changed: watch::Sender::new(0),
             refused: watch::Sender::default(),
+            forgotten_by: OnceLock::new(),
             leave_calls: AtomicUsize::new(0),
         }
     }

@@ -31,6 +31,12 @@ pub enum RunError {
     /// The data is damaged and peers cannot rebuild it.
     #[error("{0}")]
     Integrity(String),
+    /// This ephemeral node was gone for so long that the cluster has forgotten it. Start it again.
+    #[error(
+        "the cluster has forgotten this node, because it was gone for longer than its `forget_after`. Its unsent writes \
+         will not arrive. At its next start, it keeps its old data aside, and joins as a new member"
+    )]
+    Forgotten,
     /// Any other failure, for example of the disk.
     #[error("{0}")]
     Failed(String),

@@ -206,3 +206,35 @@ async fn expired_documents_are_freed_although_some_host_has_always_just_ended() 
     }
     panic!("the expired sessions still take their megabyte");
 }
+
+#[tokio::test]
+#[ignore = "slow: waits until a member is forgotten"]
+async fn a_forgotten_host_keeps_its_unsent_writes_aside_and_joins_as_a_new_member() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.launch(cluster.next("sled").with("--ephemeral").with("--expire-after=5s").with("--forget-after=5s")).await;
+    cluster.all_joined().await;
+    cluster[1].cli(&["incr", "stats/all", "n", "5"]).await.ok();
+    cluster.agree().await;
+    let (http, member) = (cluster[0].http.clone(), format!("/v1/docs/members/{}", cluster[1].id()));
+    let etag = async || http.get("/v1/docs/stats/all").await.header("etag").to_owned();
+    let unfolded = etag().await;
+    cluster.partition(&[&[0], &[1]]).await;
+    cluster[1].cli(&["incr", "stats/all", "n", "100"]).await.ok();
+    eventually("the member is forgotten", async || http.get(&member).await.status, |status| *status == 404).await;
+    eventually("its share is folded", etag, |etag| *etag != unfolded).await;
+
+    cluster.heal().await;
+    eventually("it is a member again", async || names(&http, "/v1/cluster", "name").await, |it| it.len() == 2).await;
+    assert_eq!(http.get(&member).await.status, 404);
+    let add = async || cluster[1].cli(&["incr", "stats/all", "n", "1"]).await;
+    eventually("it takes writes again", add, |ended| ended.code == Some(0)).await;
+    http.shows("/v1/docs/stats/all", |document| document["fields"]["n"] == 6).await;
+
+    // Follow the advice in the log.
+    cluster[1].kill();
+    let (log, file) = (cluster[1].stderr(), cluster.dir().join("unsent").display().to_string());
+    let store = log.split("checkpoint rescue ").nth(1).unwrap().split(' ').next().unwrap();
+    cluster[0].cli(&["checkpoint", "rescue", store, &file]).await.ok();
+    let apart = Launch::new(cluster.dir(), "apart", "sled").with(format!("--restore={file}")).start().await;
+    assert_eq!(apart.http.fields("stats/all").await, json!({ "n": 105 }));
+}

@@ -111,6 +111,11 @@ impl ReplicatedDocument {
 
     /// Plans and applies a write. Returns the number of its ops.
     pub fn write(&mut self, at: usize, write: Write) -> Result<usize, PlanError> {
+        let ops = self.plan(at, &write)?;
+        Ok(self.apply(at, ops))
+    }
+
+    pub fn plan(&self, at: usize, write: &Write) -> Result<Vec<PlannedOp>, PlanError> {
         let replica = &self.replicas[at];
         let me = replica.replica_table.slot(&replica_id(at)).unwrap();
         let planner = Planner {
@@ -122,8 +127,8 @@ impl ReplicatedDocument {
             saves_room: false,
         };
         let mut ops = Vec::new();
-        plan(Some(&replica.document), planner, &write, &mut ops)?;
-        Ok(self.apply(at, ops))
+        plan(Some(&replica.document), planner, write, &mut ops)?;
+        Ok(ops)
     }
 
     /// Applies ops as a write of one replica. Returns their number.

@@ -53,6 +53,13 @@ impl Audit {
         }
     }
 
+    /// Drops the signed heads of other nodes that the cluster has forgotten. Their audits have ended with their hosts.
+    pub(in crate::engine) fn drop_forgotten(&mut self, cx: &mut Context<'_>) {
+        let (own, members) = (self.chain.node(), cx.membership.members());
+        self.signed_heads.drop_of(|node| *node != own && members.is_forgotten(node), &mut self.rows);
+        cx.out.commit.touch();
+    }
+
     /// The newest signed head that this node wrote to its member document.
     pub(in crate::engine) fn published(&self) -> Option<&SignedHead> {
         self.published.as_ref()

@@ -51,7 +51,12 @@ impl SignedHeads {
     pub(super) fn make_room(&mut self, node: &NodeId, has_left: impl Fn(&NodeId) -> bool, rows: &mut Rows) {
         if self.of.len() >= NODES_MAX && !self.of.contains_key(node) && !has_left(node) {
             let departed = self.of.keys().copied().find(has_left);
-            let dropped = departed.and_then(|departed| self.of.remove(&departed)).unwrap_or_default();
+            self.drop_of(|node| Some(*node) == departed, rows);
+        }
+    }
+
+    pub(super) fn drop_of(&mut self, is_gone: impl Fn(&NodeId) -> bool, rows: &mut Rows) {
+        for (_, dropped) in self.of.extract_if(.., |node, _| is_gone(node)) {
             dropped.values().for_each(|signed_head| rows.remove(key_of(signed_head)));
         }
     }

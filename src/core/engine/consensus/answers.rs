@@ -42,7 +42,7 @@ impl Consensus {
         let limits = &cx.config.limits;
         let most = limits.registers_max * if voters.next.is_some() { limits.voters } else { 1 };
         // Do not answer an evicted member. Until it learns of its eviction, it may propose values from old documents.
-        let has_left = peer != self.id.node && cx.members.get(&peer).is_some_and(|member| member.left);
+        let has_left = peer != self.id.node && cx.members.has_left(&peer);
         if has_left {
             return;
         }

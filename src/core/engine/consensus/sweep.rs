@@ -269,7 +269,7 @@ impl Consensus {
                 self.sweep.earlier.as_ref().is_some_and(is_deleted)
                     && settled.covers_all(cx.state.floor())
                     && document.into_iter().flat_map(Document::cells).all(is_covered)
-                    && !KEPT.iter().any(|collection| name.starts_with(collection))
+                    && !is_kept(name, guard, cx)
             }
         }
     }
@@ -357,6 +357,12 @@ impl Consensus {
     }
 }
 
-/// In these collections, decided fields are kept even after their document is deleted. The collections have few
-/// documents.
-const KEPT: [&str; 3] = ["capacity/", "members/", "replicas/"];
+/// True if the decided fields stay although their document is deleted.
+fn is_kept(name: &str, guard: &Guard, cx: &Context<'_>) -> bool {
+    match name.split_once('/') {
+        // Nodes can still use their rights, until the capacity is cleared.
+        Some(("capacity", _)) => guard.fields.iter().any(|(_, decided)| decided.value.is_some()),
+        Some(("members", id)) => !id.parse().is_ok_and(|node| cx.members.is_forgotten(&node)),
+        other => matches!(other, Some(("replicas", _))),
+    }
+}

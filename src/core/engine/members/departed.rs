@@ -1,7 +1,8 @@
 //! Reduces the document of a member that has left, after [`Limits::departed_ms`](crate::engine::Limits::departed_ms).
 //!
 //! The document keeps the name, the status, the signed head of the audit, the record of the gate and the decision about
-//! an eviction. It is never deleted: a node that returns with an old disk would then not learn that it has left.
+//! an eviction. It stays, so that a node that returns with an old disk learns that it has left. Only an ephemeral
+//! member is [forgotten](super::forgetting).
 
 use std::collections::{BTreeMap, BTreeSet};
 

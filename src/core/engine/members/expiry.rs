@@ -24,13 +24,13 @@ use crate::engine::{Mutant, Now};
 /// A voter records its count at this interval, or four times until the expiry if that is more often.
 const RECORD_MS_MAX: u64 = 3_600_000;
 /// Each voter waits this much longer than the one before it. So usually only one writes.
-const TURN_MS: u64 = 1_000;
+pub(super) const TURN_MS: u64 = 1_000;
 /// A longer pause between two counts means that this process was frozen.
 const STEP_MS_MAX: u64 = 2_000;
 /// The pause after a member could not expire, because each attempt reads all workers with VMs.
 const AGAIN_MS: u64 = 10_000;
 /// The number of documents in one write.
-const WRITTEN_AT_ONCE: usize = 64;
+pub(super) const WRITTEN_AT_ONCE: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Absences {
@@ -58,13 +58,14 @@ impl Membership {
     pub fn count_absences(&mut self, cx: &Context<'_>) {
         let (view, now_ms) = (self.view(cx), cx.now.mono_ms());
         let mut counted = BTreeMap::new();
-        if !self.unreachable.is_empty() && view.judges_absences() {
+        if !(self.unreachable.is_empty() && self.countdowns.is_empty()) && view.judges_absences() {
             let step_ms = now_ms.saturating_sub(self.absences.counted_at_ms).min(STEP_MS_MAX);
             let step_ms = if view.is_up_to_date(cx.now) { step_ms } else { 0 };
             for node in self.unreachable.iter().filter(|node| view.voters_reach(node) == Some(false)) {
                 let recorded_ms = self.members.get(node).map_or(0, |member| member.absent_ms);
                 counted.insert(*node, self.absences.counted.get(node).map_or(0, |ms| ms + step_ms).max(recorded_ms));
             }
+            self.countdowns.counted_ms += step_ms;
         }
         (self.absences.counted, self.absences.counted_at_ms) = (counted, now_ms);
     }
@@ -80,7 +81,7 @@ impl MembershipView<'_> {
     pub(in crate::engine) fn absences_due(&self, now: Now) -> Vec<(NodeId, Absence)> {
         let Absences { counted, recorded, not_before_ms, .. } = &self.membership.absences;
         let is_idle = counted.is_empty() && recorded.is_empty() || now.mono_ms() < *not_before_ms;
-        if is_idle || !self.judges_absences() || !self.is_up_to_date(now) {
+        if is_idle || !self.may_record_absences(now) {
             return Vec::new();
         }
         let voters = self.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();
@@ -97,6 +98,10 @@ impl MembershipView<'_> {
         };
         let back = recorded.iter().filter(|node| is_back(node)).map(|node| (*node, Absence::Ended));
         back.chain(counted.iter().filter_map(due)).collect()
+    }
+
+    pub(super) fn may_record_absences(&self, now: Now) -> bool {
+        self.judges_absences() && self.is_up_to_date(now)
     }
 
     fn judges_absences(&self) -> bool {

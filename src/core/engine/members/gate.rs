@@ -4,9 +4,8 @@
 //! none. The gate is open up to some level, and that level only rises. A voter with a quorum opens it for this version
 //! when every member has the level or is away. An admin can open it earlier, and a new cluster starts open.
 //!
-//! A node records the level in its own member document, and the highest record counts. These documents are never
-//! deleted, clients cannot write them, and exports leave them out. An older member takes a higher record for its own
-//! level.
+//! A node records the level in its own member document, and the highest record counts. Clients cannot write these
+//! documents, and exports leave them out. An older member takes a higher record for its own level.
 //!
 //! This version writes at [`ASSUMED_LEVEL`] even without a record. [`inquiry`](super::inquiry) keeps these writes out
 //! of a cluster that is not ready for them.

@@ -76,6 +76,12 @@ impl Membership {
             std::mem::replace(&mut link.greeted, true)
         });
         match (self.cluster(), hello.cluster) {
+            (Some(ours), theirs) if theirs.is_none_or(|it| it == ours) && self.members.is_forgotten(&peer) => {
+                // Version 0.3 cannot decode the refusal. Its link is never established either.
+                if cx.peers.link_mut(&peer).is_some_and(|link| link.protocol >= 3) {
+                    refuse(peer, Refusal::Forgotten, cx);
+                }
+            }
             (Some(ours), Some(theirs)) if ours == theirs => {
                 // If the peer was evicted, another node may have taken its name.
                 let has_left = self.members.get(&peer).is_some_and(|member| member.left);
@@ -104,6 +110,16 @@ impl Membership {
             (None, _) => {}
         }
         false
+    }
+
+    /// Takes no further message from a forgotten node. It learns the reason when it connects again.
+    pub fn close_forgotten(&self, cx: &mut Context<'_>) {
+        for (peer, record) in cx.peers.iter_mut().filter(|(node, _)| self.members.is_forgotten(node)) {
+            if let Some(link) = record.link.as_mut().filter(|link| !link.wire.is_broken) {
+                link.wire.is_broken = true;
+                cx.out.push(Output::Disconnect { peer: *peer, link: link.id, reason: "it is forgotten".into() });
+            }
+        }
     }
 
     /// Returns a refusal if another member already uses this name.

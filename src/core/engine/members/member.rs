@@ -7,6 +7,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::departed::Departures;
 use super::eviction::departure;
+use super::forgetting::Marks;
 use super::gate::{self, Gate};
 use super::{Membership, MembershipView};
 use crate::clock::{Dot, HybridTime, NodeId, ReplicaId};
@@ -24,6 +25,9 @@ pub const COLLECTION: &str = "members";
 pub(super) const ABSENT_MS: &str = "absent_ms";
 /// The field with [`Expiry::after_ms`], unless that is the default.
 pub(super) const EXPIRE_AFTER_MS: &str = "expire_after_ms";
+/// The field with [`Member::gone_ms`].
+pub(super) const GONE_MS: &str = "gone_ms";
+const FORGET_AFTER_MS: &str = "forget_after_ms";
 const EPHEMERAL: &str = "ephemeral";
 
 /// The field with [`Member::departure`].
@@ -52,7 +56,9 @@ impl Departure {
 
     /// The edits of the member's document.
     pub fn edits(self) -> Vec<Edit> {
-        vec![departure(), Edit::Set { field: DEPARTURE.into(), value: self.name().into() }]
+        let way = Edit::Set { field: DEPARTURE.into(), value: self.name().into() };
+        // A count can outlive a concurrent return.
+        vec![departure(), way, Edit::Unset { field: GONE_MS.into() }]
     }
 }
 
@@ -69,6 +75,8 @@ pub struct Member {
     pub expiry: Expiry,
     /// For how long the voters had not reached it when they last recorded that, in ms.
     pub absent_ms: u64,
+    /// The same for the time since an ephemeral member has left or expired.
+    pub gone_ms: u64,
     /// The multiaddresses that the node listens on.
     pub addresses: Vec<String>,
     /// The address of its HTTP API.
@@ -87,8 +95,8 @@ pub struct Member {
     pub gate: u64,
 }
 
-/// The members, as read from their documents. The map also has all members that have ever left, so recurring work uses
-/// [`Members::present`] or [`Members::current`].
+/// The members, as read from their documents. The map also has all permanent members that have ever left, so recurring
+/// work uses [`Members::present`] or [`Members::current`].
 #[derive(Clone, Debug, Default)]
 pub struct Members {
     all: BTreeMap<NodeId, Member>,
@@ -102,6 +110,7 @@ pub struct Members {
     /// The time of the newest one about a member that is not ephemeral.
     latest_permanent_expiry: Option<HybridTime>,
     departure_count: u64,
+    marks: Marks,
     pub(super) departures: Departures,
     pub(super) gate: Gate,
 }
@@ -155,20 +164,41 @@ impl Members {
         self.expired.keys()
     }
 
+    /// The nodes that the cluster has forgotten.
+    pub fn marks(&self) -> &Marks {
+        &self.marks
+    }
+
+    /// True if the node was an ephemeral member, and can never be one again. It has no document any more.
+    pub fn is_forgotten(&self, node: &NodeId) -> bool {
+        self.marks.of(node).is_some()
+    }
+
+    /// True if the node has left, was evicted, has expired or is forgotten.
+    pub fn has_left(&self, node: &NodeId) -> bool {
+        self.all.get(node).map_or_else(|| self.is_forgotten(node), |member| member.left)
+    }
+
+    /// True if lists leave out the worker of this node's host.
+    pub fn is_hidden(&self, node: &NodeId) -> bool {
+        self.has_expired(node) || self.is_forgotten(node)
+    }
+
     /// True if the node is or was an ephemeral member.
     pub fn is_ephemeral(&self, node: &NodeId) -> bool {
-        self.all.get(node).is_some_and(|member| member.expiry.is_ephemeral)
+        self.all.get(node).map_or_else(|| self.is_forgotten(node), |member| member.expiry.is_ephemeral)
     }
 
     /// True if the member has left, and a later host with its name is another host. Only a host that replaces a lost
     /// one takes over its instances and its drain.
     pub fn has_no_heir(&self, node: &NodeId) -> bool {
-        self.all.get(node).is_some_and(|it| it.left && (it.expiry.is_ephemeral || it.departure == Departure::Resigned))
+        let has_resigned = self.all.get(node).is_some_and(|member| member.departure == Departure::Resigned);
+        self.has_left(node) && (has_resigned || self.is_ephemeral(node))
     }
 
-    /// A write that no expired member has, unless it has caught up since, and its time.
+    /// A write that no expired or forgotten member has, unless it has caught up since, and its time.
     pub fn latest_expiry(&self) -> Option<(HybridTime, Dot)> {
-        self.latest_expiry
+        self.latest_expiry.into_iter().chain(self.marks.write_of(self.marks.last())).max_by_key(|(at, _)| *at)
     }
 
     /// A member that has expired, and is not ephemeral, may know the writes up to this time.
@@ -176,9 +206,14 @@ impl Members {
         self.latest_permanent_expiry
     }
 
-    /// Rises each time that this process learns of a departure.
+    /// Rises each time that this process learns of a departure, or of a mark.
     pub fn departure_count(&self) -> u64 {
         self.departure_count
+    }
+
+    pub(super) fn read_marks(&mut self, document: &Document) {
+        self.marks.read(document);
+        self.departure_count += 1;
     }
 
     fn note_expiry(&mut self, node: NodeId, document: Option<&Document>) {
@@ -227,20 +262,27 @@ impl Member {
         self.left && self.departure == Departure::Expired
     }
 
+    /// What the document of a forgotten node means, whatever a late write has put there. A voter deletes it at once.
+    pub(in crate::engine) fn forgotten(self) -> Self {
+        Self { name: self.name, left: true, expiry: Expiry { forget_ms: 0, ..Expiry::EPHEMERAL }, ..Self::default() }
+    }
+
     pub(in crate::engine) fn from_view(view: &DocumentView) -> Self {
         let text = |field: &str| view.fields.get(field).and_then(Json::as_str).unwrap_or_default().to_owned();
         let number = |field: &str| view.fields.get(field).and_then(Json::as_u64).unwrap_or_default();
         let addresses = view.fields.get("addresses").and_then(Json::as_array);
         let addresses = addresses.into_iter().flatten().filter_map(|a| a.as_str().map(str::to_owned)).collect();
         let after_ms = view.fields.get(EXPIRE_AFTER_MS).and_then(Json::as_u64).unwrap_or(Expiry::PERMANENT.after_ms);
+        let forget_ms = view.fields.get(FORGET_AFTER_MS).and_then(Json::as_u64).unwrap_or(Expiry::EPHEMERAL.forget_ms);
         let departure = [Departure::Resigned, Departure::Expired].into_iter().find(|it| it.name() == text(DEPARTURE));
         Self {
             name: text("name"),
             // Even if the member has written its status meanwhile, it stays expired until it has caught up.
             left: text("status") == "left" || departure == Some(Departure::Expired) && number(gate::LEVEL) > 0,
             departure: departure.unwrap_or_default(),
-            expiry: Expiry { after_ms, is_ephemeral: view.fields.get(EPHEMERAL) == Some(&Json::Bool(true)) },
+            expiry: Expiry { after_ms, forget_ms, is_ephemeral: view.fields.get(EPHEMERAL) == Some(&Json::Bool(true)) },
             absent_ms: number(ABSENT_MS),
+            gone_ms: number(GONE_MS),
             addresses,
             api: text("api"),
             region: text("region"),
@@ -275,7 +317,8 @@ impl<'a> MembershipView<'a> {
         if !self.config.region.is_empty() {
             fields.insert("region".into(), json!(self.config.region));
         }
-        let Expiry { after_ms, is_ephemeral } = self.config.expiry;
+        let Expiry { after_ms, forget_ms, is_ephemeral } = self.config.expiry;
+        fields.extend((forget_ms != Expiry::EPHEMERAL.forget_ms).then(|| (FORGET_AFTER_MS.into(), json!(forget_ms))));
         fields.extend((after_ms != Expiry::PERMANENT.after_ms).then(|| (EXPIRE_AFTER_MS.into(), json!(after_ms))));
         fields.extend(is_ephemeral.then(|| (EPHEMERAL.into(), json!(true))));
         fields.insert(gate::LEVEL.into(), json!(gate::own_level(self.config)));
@@ -330,6 +373,7 @@ impl Membership {
             true => self.absences.recorded.insert(node),
             false => self.absences.recorded.remove(&node),
         };
+        self.countdowns.note(node, member.as_ref());
         self.members.set(node, member);
         self.members.note_expiry(node, document.filter(|_| has_expired));
     }

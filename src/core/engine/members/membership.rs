@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Electorate;
 use super::at_work::Shifts;
 use super::expiry::Absences;
+use super::forgetting::Countdowns;
 use super::freshness::Freshness;
 use super::gate::FEATURE_LEVEL;
 use super::has_data::DataFlag;
@@ -49,6 +50,7 @@ pub(in crate::engine) struct Membership {
     pub(super) hosts: Hosts,
     pub(super) shifts: Shifts,
     pub(super) absences: Absences,
+    pub(super) countdowns: Countdowns,
     pub(super) own_expiries: u64,
     pub(super) unreachable: Vec<NodeId>,
     /// The version of the voters with which `unreachable` was computed, and whether this node voted. `None` after a
@@ -113,6 +115,7 @@ impl Membership {
             hosts: Hosts::default(),
             shifts: Shifts::default(),
             absences: Absences::default(),
+            countdowns: Countdowns::default(),
             own_expiries: 0,
             unreachable: Vec::new(),
             unreachable_for: None,

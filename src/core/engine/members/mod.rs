@@ -21,6 +21,7 @@
 //! | [`eviction`] | removal of a lost member, by a quorum |
 //! | [`expiry`] | removal of a member that has been absent for long |
 //! | [`departed`] | what remains of a member that has left |
+//! | [`forgetting`] | the end of all that remains of an ephemeral member |
 //! | [`fence`] | replicas whose writes a quorum has stopped |
 
 mod at_work;
@@ -32,6 +33,7 @@ mod electorate;
 pub mod eviction;
 pub mod expiry;
 pub mod fence;
+pub mod forgetting;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod freshness;
 pub mod gate;

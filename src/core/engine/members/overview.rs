@@ -96,6 +96,12 @@ impl<'a> MembershipView<'a> {
         (own.is_some() || !received.is_empty()).then_some(is_reached)
     }
 
+    /// True if this voter or another one hears from the node, even if it is no member.
+    pub(super) fn has_link_to_voter(&self, node: &NodeId) -> bool {
+        self.link_liveness(node) != Liveness::Down
+            || self.membership.overviews.received.values().any(|overview| overview.reached.contains(node))
+    }
+
     /// The ops that are known to be on the disks of all current members and all linked nodes. A linked node can be a
     /// new member, or an evicted one that comes back. It counts as having no ops until its first report.
     pub fn stable(&self) -> Clock {

@@ -8,8 +8,8 @@ use crate::document::DocumentView;
 use crate::document::address::split_name;
 use crate::engine::conflicts::{self, Conflicts, Documents};
 use crate::engine::indexes::Indexes;
-use crate::engine::members::fence;
 use crate::engine::members::member::{self, Member};
+use crate::engine::members::{fence, forgetting};
 use crate::engine::schemas::{self, ADVISOR, ADVISOR_MODEL, POLICIES, Schemas, ToCheck};
 use crate::engine::vms::{self, VmIndex};
 use crate::engine::{Event, Now, Replica};
@@ -99,6 +99,9 @@ impl Replica {
     fn reread(&mut self, name: &Arc<str>, now: Now) -> ToCheck {
         match split_name(name) {
             Some((member::COLLECTION, id)) => {
+                if id.starts_with(forgetting::MARKS) {
+                    self.reread_marks(name, now);
+                }
                 id.parse().into_iter().for_each(|node| self.reread_member(node, name, now));
                 self.schemas.set_members(self.members().present_len())
             }
@@ -129,8 +132,17 @@ impl Replica {
         }
     }
 
+    fn reread_marks(&mut self, name: &str, now: Now) {
+        let Some(document) = self.state.document(name) else { return };
+        for node in self.membership.read_marks(document) {
+            self.reread_member(node, &member::name(node), now);
+        }
+        self.membership.close_forgotten(&mut lend!(members, self, now));
+    }
+
     fn reread_member(&mut self, node: NodeId, name: &str, now: Now) {
         let member = self.view(name).map(|view| Member::from_view(&view));
+        let member = if self.members().is_forgotten(&node) { member.map(Member::forgotten) } else { member };
         let before = self.membership.members().get(&node);
         let is_voter = self.consensus.electorate().votes_here();
         self.audit.record_member(&node, before, member.as_ref(), is_voter, &mut lend!(audit, self, now));

@@ -339,6 +339,7 @@ impl Replica {
         self.membership.report_losses(&mut lend!(members, self, now));
         self.clock_reports.answer_requests(self.consensus.electorate(), &mut lend!(links, self, now));
         self.forget_strangers(STRANGER_MS, now);
+        self.free_forgotten(now);
         self.membership.send_overview(&mut lend!(members, self, now));
         self.membership.finish_waking(&mut lend!(members, self, now));
         self.sync.ask_for_missing(&mut lend!(links, self, now));
@@ -371,8 +372,21 @@ impl Replica {
         }
     }
 
+    /// After new marks, frees what the parts have kept about the forgotten nodes.
+    fn free_forgotten(&mut self, now: Now) {
+        let (members, table) = (self.membership.members(), self.state.replica_table());
+        let forgotten = members.marks().by_node().len();
+        if std::mem::replace(&mut self.freed_members, forgotten) != forgotten {
+            self.arrivals.end(|slot| members.is_forgotten(&table.id(slot).node));
+            self.clock_reports.forget(|node| members.is_forgotten(node));
+            self.audit.drop_forgotten(&mut lend!(audit, self, now));
+        }
+    }
+
     fn forget_strangers(&mut self, silent_ms: u64, now: Now) {
         let forgotten = self.peers.forget_strangers(self.membership.members(), silent_ms, now);
-        forgotten.iter().for_each(|node| self.clock_reports.forget(node));
+        if !forgotten.is_empty() {
+            self.clock_reports.forget(|node| forgotten.binary_search(node).is_ok());
+        }
     }
 }

@@ -101,6 +101,8 @@ pub struct Replica {
     clock_reports: ClockReports,
     disk: Persistence,
     collector: Collector,
+    /// The number of forgotten nodes at the last call of `free_forgotten`.
+    freed_members: usize,
     heartbeat_due_us: u64,
     collect_due_us: u64,
     scheduled_us: u64,
@@ -153,6 +155,7 @@ impl Replica {
             clock_reports: ClockReports::default(),
             disk,
             collector: Collector::default(),
+            freed_members: 0,
             heartbeat_due_us: now.mono_us,
             collect_due_us: now.mono_us,
             scheduled_us: u64::MAX,

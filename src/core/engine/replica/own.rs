@@ -8,6 +8,7 @@ use crate::clock::{ClusterId, NodeId};
 use crate::document::{Edit, Write};
 use crate::engine::conflicts::escalation;
 use crate::engine::members::expiry::{self, Absence};
+use crate::engine::members::forgetting::{self, Gone};
 use crate::engine::members::member::{self, Departure};
 use crate::engine::members::{departed, gate};
 use crate::engine::partition::documents_of_report;
@@ -27,6 +28,8 @@ pub enum OwnWrite {
     Gate(u64),
     /// Records for how long these members have been absent, or lets them expire.
     Absences(Vec<(NodeId, Absence)>),
+    /// Records for how long these ephemeral members have been gone, or forgets them.
+    Gone(Vec<(NodeId, Gone)>),
     /// Reduces the documents of these departed members.
     Departed(Vec<NodeId>),
     /// Writes the partition report with this id.
@@ -74,6 +77,7 @@ impl Replica {
         due.extend(self.cuts.observation_due(&lend!(cuts, self, now)).map(OwnWrite::Observation));
         due.extend(Some(membership.absences_due(now)).filter(|due| !due.is_empty()).map(OwnWrite::Absences));
         due.extend(membership.departures_due(now).map(OwnWrite::Departed));
+        due.extend(Some(membership.forgettings_due(now)).filter(|due| !due.is_empty()).map(OwnWrite::Gone));
         due
     }
 
@@ -113,6 +117,10 @@ impl Replica {
                     self.membership.delay_absences(now);
                 }
             }
+            OwnWrite::Gone(due) => {
+                let writes = forgetting::plan(due, self.members().marks());
+                write(self, writes);
+            }
             OwnWrite::Departed(nodes) => _ = write(self, departed::reduction(nodes)),
             OwnWrite::Observation(id) => {
                 let Some(writes) = self.cuts.report(id, &lend!(cuts, self, now)) else { return };
@@ -129,6 +137,9 @@ impl Replica {
             OwnWrite::Escalations(conflicts) => conflicts.iter().map(note).collect(),
             OwnWrite::SignedHead | OwnWrite::Store | OwnWrite::Gate(_) => vec![member::name(self.own.id.node)],
             OwnWrite::Absences(due) => due.iter().map(|(node, _)| member::name(*node)).collect(),
+            OwnWrite::Gone(due) => {
+                forgetting::plan(due, self.members().marks()).iter().map(|(it, _)| it.to_string()).collect()
+            }
             OwnWrite::Departed(nodes) => nodes.iter().copied().map(member::name).collect(),
             OwnWrite::Vote(id) => {
                 let document = self.conflicts.get(id).map(|conflict| conflict.document.clone());

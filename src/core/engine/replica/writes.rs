@@ -2,10 +2,13 @@
 //! has expired. The same holds for the end of [leftovers](crate::document::leftovers).
 
 use super::lend;
-use crate::clock::HybridTime;
+use crate::clock::{Clock, HybridTime};
 use crate::crdt::cell::is_removed_shares;
+use crate::crdt::counter::fold::Final;
+use crate::document::address::collection_of;
 use crate::document::draft::Drafts;
 use crate::document::expiry::{MARK_KEY, plan_cleanup, plan_mark};
+use crate::document::folding::plan_folds;
 use crate::document::{Address, CellRef, Document, PlannedOp, Write};
 use crate::engine::write::{Planned, WriteError, WriteSnapshot, Written, check_fences};
 use crate::engine::{Awaited, Now, Replica};
@@ -138,6 +141,31 @@ impl Replica {
             planned.extend(cells.into_iter().map(|cell| (address, PlannedOp::removal_of(cell))));
         }
         self.commit_any(&planned, now)
+    }
+
+    /// For each counter of a document, the ops that fold the shares of forgotten nodes. [`Final`] explains the arguments.
+    pub fn plan_folds(&self, name: &str, last: u64, settled: &Clock) -> Vec<Vec<PlannedOp>> {
+        let (schema, marks) = (self.schemas.of(collection_of(name)).0, self.members().marks().by_node());
+        let plan = |document| plan_folds(document, schema, self.state.replica_table(), Final { marks, last, settled });
+        self.state.document(name).map(plan).unwrap_or_default()
+    }
+
+    /// Writes the ops of [`Replica::plan_folds`].
+    pub fn fold_shares(
+        &mut self,
+        addresses: &[Address],
+        last: u64,
+        settled: &Clock,
+        now: Now,
+    ) -> Result<(), WriteError> {
+        for address in addresses {
+            for ops in self.plan_folds(address.as_str(), last, settled) {
+                let planned = Vec::from_iter(ops.into_iter().map(|op| (address, op)));
+                self.writes.commit(&planned, Awaited::Here, &mut lend!(data, self, now))?;
+            }
+        }
+        self.settle(now);
+        Ok(())
     }
 
     fn commit_any(&mut self, planned: &[(&Address, PlannedOp)], now: Now) -> Result<(), WriteError> {

@@ -142,6 +142,10 @@ impl Postings {
             run.seqs &= !run.bit_of(seq);
             self.dead_runs += usize::from(run.is_dead());
         }
+        // Otherwise only a new dot compacts the blocks, and a replica that has ended gets none.
+        if self.dead_runs == self.runs {
+            *self = Self { live: self.live, ..Self::default() };
+        }
     }
 
     /// Drops the dead runs of the next block. If the rest fits, the block before it takes the rest.

@@ -274,6 +274,12 @@ impl State {
         self.index.documents_between(low, high)
     }
 
+    /// The names of the documents that may hold an op of this replica with a seq in the range `(low, high]`.
+    pub fn names_with_ops(&self, slot: Slot, low: u64, high: u64) -> Vec<Arc<str>> {
+        let [low, high] = [low, high].map(|seq| Clock::from_iter([(slot, seq)]));
+        self.documents_between(&low, &high).into_iter().map(|at| self.stored(at).name.clone()).collect()
+    }
+
     /// Like [`State::documents_between`], but for work in slices.
     pub(super) fn walk(&self, low: &Clock, high: &Clock) -> Walk {
         self.index.walk(low, high)

@@ -112,6 +112,11 @@ impl Gossip {
         }
     }
 
+    /// Drops the rows of nodes that can never be members again. Each new link would carry them.
+    pub fn forget(&mut self, is_forgotten: impl Fn(&NodeId) -> bool) {
+        self.table.retain(|node, _| !is_forgotten(node));
+    }
+
     pub fn on_message(&mut self, message: Message, wall_ms: u64) {
         let is_forged = |number: u64| number > wall_ms / 1_000 + NUMBERS_AHEAD_MAX;
         match message {

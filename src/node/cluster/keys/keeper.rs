@@ -4,7 +4,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::message::Message as EngineMessage;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
@@ -110,9 +109,10 @@ impl Keys {
     fn send_keys(&self) {
         let ring = self.keeper.ring.read().clone();
         let replica = self.node.inner.replica.read();
-        let peers = replica.peers().iter().filter(|(id, _)| !has_left(&replica, id));
+        let peers = replica.peers().iter().filter(|(id, _)| !replica.members().has_left(id));
         let links: Vec<_> = peers.filter_map(|(id, peer)| Some((*id, peer.established()?.id))).collect();
         let mut gossip = self.keeper.gossip.lock();
+        gossip.forget(|id| replica.members().is_forgotten(id));
         gossip.make_room(|id| replica.members().get(id).is_some_and(|member| !member.left));
         drop(replica);
         Holding::of(&ring).into_iter().for_each(|own| gossip.note(self.node.id(), own));
@@ -130,10 +130,6 @@ impl Keys {
 /// same seed. A node without a key has its own. This call is cheap.
 pub fn ca_seed(keys: &Keys) -> Secret {
     keys.keeper.ring.read().ca_seed()
-}
-
-fn has_left(replica: &Replica, node: &NodeId) -> bool {
-    replica.members().get(node).is_some_and(|member| member.left)
 }
 
 impl Keeper {
@@ -172,7 +168,8 @@ impl Keeper {
         let message = Message::decode(bytes).ok_or("the peer sent a malformed message about keys")?;
         let is_in_cluster = {
             let replica = node.replica.read();
-            !has_left(&replica, &peer) && replica.peers().get(&peer).is_some_and(|peer| peer.established().is_some())
+            !replica.members().has_left(&peer)
+                && replica.peers().get(&peer).is_some_and(|peer| peer.established().is_some())
         };
         // The holdings can arrive before this node has joined, and they are sent only once.
         if is_in_cluster || matches!(message, Message::Holdings(_)) {

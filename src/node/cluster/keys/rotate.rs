@@ -231,7 +231,7 @@ impl Keys {
     /// Fails if the cluster would have no quorum without the nodes that do not get the key.
     fn check_quorum_without(&self, misses_key: impl Fn(&NodeId) -> bool) -> Result<(), KeysError> {
         let replica = self.node.inner.replica.read();
-        let is_lost = |node: &NodeId| misses_key(node) || replica.members().get(node).is_some_and(|member| member.left);
+        let is_lost = |node: &NodeId| misses_key(node) || replica.members().has_left(node);
         let sets = replica.ballots().voters().into_iter().flat_map(|voters| voters.next.iter().chain([&voters.set]));
         for set in sets {
             let lost = names_of(&replica, set.iter().map(|voter| voter.node).filter(is_lost));
@@ -248,6 +248,7 @@ impl Keys {
 fn may_return(replica: &Replica) -> Vec<NodeId> {
     let members = replica.members();
     let is_replaced = |name: &str| members.current().any(|(_, member)| member.name == name);
-    let expired = members.iter().filter(|(_, member)| member.has_expired() && !member.expiry.is_ephemeral);
+    let expired =
+        members.expired().filter(|node| !members.is_ephemeral(node)).filter_map(|node| members.get_key_value(node));
     expired.filter(|(_, member)| !is_replaced(&member.name)).map(|(node, _)| *node).collect()
 }

@@ -66,6 +66,9 @@ impl DataNode {
         if self.inner.is_locked_out() {
             return Err(WriteError::Fenced(LOCKED_OUT.to_owned()));
         }
+        if self.inner.forgotten_by.get().is_some() {
+            return Err(WriteError::Fenced(crate::RunError::Forgotten.to_string()));
+        }
         self.inner.memory.measure();
         self.inner.storage_failure().map_or(Ok(()), |trouble| Err(WriteError::Storage(trouble)))
     }

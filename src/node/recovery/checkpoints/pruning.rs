@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use folkmoot_contract::{CheckpointView, KeepCheckpoints};
+use folkmoot_core::clock::Slot;
 use folkmoot_fleet::wall_clock::plausible_ms;
 
 use super::catalog::{CHANGES, VERIFIED, ids_in, new_series, parse_id, series_of};
@@ -15,6 +16,9 @@ use crate::runtime::shared::block_in_place;
 
 /// A checkpoint that does not fit waits at most this long for the history to shrink.
 const HISTORY_WAIT: Duration = Duration::from_secs(30);
+/// With a short `forget_after`, a member is forgotten before its files are old. Its id is then found among this many of
+/// the last starts.
+const RECENT_STARTS: usize = 4_096;
 
 impl Writer {
     /// Shipped changes stay as long as their checkpoint is one of the last `keep.last`.
@@ -48,7 +52,14 @@ impl Writer {
             let Some(cluster) = replica.cluster().filter(|_| is_due) else { return Ok(()) };
             let departed = replica.members().iter().filter(|(id, member)| member.left && **id != node.id());
             let kept_ms = |is_ephemeral| if is_ephemeral { HOUR_MS } else { permanent_ms };
-            departed.map(|(id, member)| (new_series(cluster, *id), kept_ms(member.expiry.is_ephemeral))).collect()
+            let departed = departed.map(|(id, member)| (*id, member.expiry.is_ephemeral));
+            let state = replica.state();
+            let recent = (0..state.replica_table().len() as u32).rev().take(RECENT_STARTS);
+            let recent = recent.map(|slot| state.replica_table().id(Slot(slot)).node);
+            let forgotten = recent.filter(|id| replica.members().is_forgotten(id)).map(|id| (id, true));
+            let former = Vec::from_iter(departed.chain(forgotten));
+            drop(replica);
+            former.into_iter().map(|(id, is_ephemeral)| (new_series(cluster, id), kept_ms(is_ephemeral))).collect()
         };
         if kept_ms.is_empty() {
             return Ok(());

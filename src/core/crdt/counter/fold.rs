@@ -1,0 +1,208 @@
+//! Folds the shares of [forgotten](crate::engine::members::forgetting) members into one entry.
+//!
+//! A plain sum would be wrong, because assignments and removals have copies of the single shares, and subtract them.
+//! Rewriting these copies would be wrong too: the rewritten assignment would compete with a concurrent one. So a fold
+//! leaves them alone, and notes what its shares add *under each assignment that it knows*.
+//!
+//! That is enough, because the caller waits until the shares are [`Final`]. Any assignment or removal that the fold
+//! does not know has then seen all of them. So the fold adds nothing to such an assignment, and such a removal cancels
+//! it. A removal is recognized by its copy of one folded share, the *witness*, or by its copy of a fold.
+//!
+//! Two voters may fold at once. Both fold up to some mark, so the fold with the higher mark contains the other one, and
+//! readers count only that.
+//!
+//! ```text
+//! fold     the kind `bytes` u8 | first mark u64 | last mark u64 | witness: writer u64, version u64 | amount…
+//! amount   a hash of the copies of an assignment u64 | what the shares add to it i128
+//! ```
+
+use std::collections::BTreeMap;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    Assignment, COPIES_MAX, Share, cell_at, encode_shares, is_assigned, is_counter, newest, read_copies, removal_key,
+    shares,
+};
+use crate::clock::Clock;
+use crate::crdt::cell::{Lookup, PlannedOp};
+use crate::crdt::field::{TypedCell, live_kinds};
+use crate::crdt::kind::FieldKind;
+use crate::crdt::live::Live;
+use crate::crdt::map;
+use crate::crdt::value::Value;
+
+/// The shares that can no longer change. Every member has them, and whatever it wrote before it had them is here.
+#[derive(Clone, Copy, Debug)]
+pub struct Final<'a> {
+    /// The number of the mark that has forgotten a node, by the [key](crate::clock::NodeId::key) of the node.
+    pub marks: &'a BTreeMap<u64, u64>,
+    /// The shares are those of the nodes with marks up to this one.
+    pub last: u64,
+    /// No fold that is concurrent with these ops can still arrive.
+    pub settled: &'a Clock,
+}
+
+impl Final<'_> {
+    fn mark_of(&self, share: &Share) -> Option<u64> {
+        self.marks.get(&share.node).copied().filter(|mark| *mark <= self.last)
+    }
+}
+
+/// The shares of the nodes with the marks from `first` to `last`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Fold {
+    first: u64,
+    last: u64,
+    witness: (u64, u64),
+    amounts: BTreeMap<u64, i128>,
+}
+
+impl Fold {
+    /// `None` for a share.
+    #[inline]
+    pub(super) fn of(entry: &Live<'_>) -> Option<Self> {
+        if Value::is_count(entry.value) { None } else { Self::decode(entry.value) }
+    }
+
+    /// The fold that counts in a cell.
+    pub(super) fn of_cell(cell: &TypedCell<'_>) -> Option<Self> {
+        let folds = cell.state.live.iter().filter_map(|entry| Some((Self::of(entry)?, entry.rank())));
+        folds.max_by_key(|(fold, rank)| (fold.last, *rank)).map(|(fold, _)| fold)
+    }
+
+    /// What the shares add to the count if this assignment wins.
+    pub(super) fn amount(&self, assignment: &Assignment) -> i128 {
+        self.amounts.get(&key_of(assignment)).copied().unwrap_or(0)
+    }
+
+    /// The copy that assignments and removals store. It belongs to no node, and counts nothing.
+    pub(super) fn as_share(&self, kind: FieldKind) -> Share {
+        Share { node: NO_NODE, writer: kind.tag().into(), version: self.last, net: 0, origin: None }
+    }
+
+    /// True if a concurrent removal has taken the shares away.
+    pub(super) fn is_cancelled(&self, kind: FieldKind, removed: &[Share]) -> bool {
+        let (writer, version) = self.witness;
+        last_removed(kind, removed) >= self.first
+            || removed.iter().any(|it| it.writer == writer && it.version >= version)
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = [self.first, self.last, self.witness.0, self.witness.1].map(u64::to_le_bytes).concat();
+        for (key, amount) in &self.amounts {
+            bytes.extend(key.to_le_bytes());
+            bytes.extend(amount.to_le_bytes());
+        }
+        Value::Bytes(bytes).encode()
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let Ok(Value::Bytes(bytes)) = Value::decode(value) else { return None };
+        let (head, amounts) = bytes.split_at_checked(32)?;
+        let (([first, last, writer, version], _), (amounts, [])) = (head.as_chunks::<8>(), amounts.as_chunks::<24>())
+        else {
+            return None;
+        };
+        let [first, last, writer, version] = [*first, *last, *writer, *version].map(u64::from_le_bytes);
+        let amount = |bytes: &[u8; 24]| {
+            // There are at most 2^24 shares of 64 bits. So no sum of amounts overflows.
+            let amount = Some(i128::from_le_bytes(*bytes.last_chunk()?)).filter(|it| it.unsigned_abs() >> 96 == 0)?;
+            Some((u64::from_le_bytes(*bytes.first_chunk()?), amount))
+        };
+        let amounts = amounts.iter().map(amount).collect::<Option<_>>()?;
+        Some(Self { first, last, witness: (writer, version), amounts })
+    }
+}
+
+/// The node of the copy of a fold.
+pub(super) const NO_NODE: u64 = 0;
+
+/// Only the copies of an assignment decide what the shares add to it.
+fn key_of(assignment: &Assignment) -> u64 {
+    xxh3_64(&encode_shares(&assignment.seen))
+}
+
+/// The last mark of the folds that removals have seen, or 0.
+fn last_removed(kind: FieldKind, removed: &[Share]) -> u64 {
+    removed.iter().filter(|copy| copy.writer == u64::from(kind.tag())).map(|copy| copy.version).max().unwrap_or(0)
+}
+
+/// The ops that fold the final shares of a field, or of one key of a map. They change no count.
+pub(crate) fn plan(
+    document: &dyn Lookup,
+    (field, key): (&str, Option<&str>),
+    seen: &[TypedCell<'_>],
+    until: Final<'_>,
+) -> Vec<PlannedOp> {
+    // Among values of different types the newest wins, and a fold would make the counter the newest.
+    let has_conflict = live_kinds(seen).into_iter().any(|kind| kind.is_counter() && !is_assigned(seen, kind));
+    if has_conflict || !seen.iter().any(is_counter) {
+        return Vec::new();
+    }
+    let keys = [map::register_cell(field, FieldKind::Contested, key), removal_key(field, key)];
+    let (register, record) = (cell_at(document, &keys[0]), cell_at(document, &keys[1]));
+    let assigned = register.entries().filter_map(|entry| Assignment::decode(entry.value?));
+    let mut count = Count {
+        assignments: assigned.chain([Assignment::default()]).collect(),
+        shares: shares(seen).map(|(kind, entry)| Share::of(kind, entry)).collect(),
+        removed: read_copies(record.packed),
+    };
+    let mut ops = Vec::new();
+    for mut op in seen.iter().filter(|cell| is_counter(cell)).filter_map(|cell| count.fold(cell, until)) {
+        // These dots are in other cells, so they stay. But no node applies the fold before them (rule R1).
+        op.supersedes.extend(register.entries().chain(record.entries()).map(|entry| entry.dot));
+        // Only an op without a value may replace any number of entries.
+        if op.supersedes.len() > COPIES_MAX {
+            ops.push(PlannedOp { key: op.key.clone(), value: None, supersedes: std::mem::take(&mut op.supersedes) });
+        }
+        ops.push(op);
+    }
+    let (needless, kept): (Vec<_>, Vec<_>) =
+        newest(&count.removed).into_values().partition(|copy| until.mark_of(copy).is_some());
+    if !needless.is_empty() && record.valued().all(|entry| until.settled.covers(entry.dot)) {
+        let value = (!kept.is_empty()).then(|| Value::Bytes(encode_shares(kept.iter().take(COPIES_MAX))).encode());
+        ops.push(PlannedOp { value, ..PlannedOp::removal_of(record) });
+    }
+    ops
+}
+
+/// The parts of a counter that are not folded.
+struct Count {
+    assignments: Vec<Assignment>,
+    shares: Vec<Share>,
+    removed: Vec<Share>,
+}
+
+impl Count {
+    /// Plans the op for the cell of one kind. Also removes folds that are cancelled or needless.
+    fn fold(&mut self, cell: &TypedCell<'_>, until: Final<'_>) -> Option<PlannedOp> {
+        let (earlier, live) = (Fold::of_cell(cell), &cell.state.live);
+        let folded = earlier.as_ref().map_or(0, |fold| fold.last).max(last_removed(cell.kind, &self.removed));
+        let parts = live.iter().map(|entry| (entry, Share::of(cell.kind, entry)));
+        let parts = parts.filter_map(|(entry, share)| Some((share.writer, (until.mark_of(&share)?, entry, share))));
+        // An evicted member can return with a later version of a share that is folded. It would count twice.
+        let (new, late): (BTreeMap<_, _>, BTreeMap<_, _>) = parts.partition(|(_, (mark, ..))| *mark > folded);
+        self.shares.retain(|share| !late.contains_key(&share.writer));
+        let cancelled = cell.hidden.iter().filter(|entry| Fold::of(entry).is_some());
+        let gone = new.values().chain(late.values()).map(|(_, entry, _)| *entry).chain(cancelled);
+        let mut op = PlannedOp { key: cell.key.to_vec(), value: None, supersedes: gone.map(|it| it.dot).collect() };
+        let Some((.., witness)) = new.values().max_by_key(|(_, entry, _)| entry.rank()) else {
+            return (!op.supersedes.is_empty()).then_some(op);
+        };
+        let before = self.shares.clone();
+        self.shares.retain(|share| !new.contains_key(&share.writer));
+        let amount = |it: &Assignment| {
+            let added = it.count(&before, &self.removed) - it.count(&self.shares, &self.removed);
+            (key_of(it), added + earlier.as_ref().map_or(0, |fold| fold.amount(it)))
+        };
+        let fold = Fold {
+            first: new.values().map(|(mark, ..)| *mark).chain(earlier.as_ref().map(|fold| fold.first)).min()?,
+            last: until.last,
+            witness: (witness.writer, witness.version),
+            amounts: self.assignments.iter().map(amount).collect(),
+        };
+        op.supersedes.extend(live.iter().filter(|entry| Fold::of(entry).is_some()).map(|entry| entry.dot));
+        Some(PlannedOp { value: Some(fold.encode()), ..op })
+    }
+}

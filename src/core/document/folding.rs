@@ -1,0 +1,32 @@
+//! Finds the counters of a document, so that the shares of forgotten members can be [folded](fold).
+
+use super::view::{exists, for_each_field};
+use super::{Document, PlannedOp, Schema};
+use crate::clock::ReplicaTable;
+use crate::crdt::counter::fold::{self, Final};
+use crate::crdt::{FieldKind, map};
+
+/// The ops for each counter that has something to fold. Those of one counter belong in one transaction.
+pub fn plan_folds(document: &Document, schema: &Schema, table: &ReplicaTable, until: Final<'_>) -> Vec<Vec<PlannedOp>> {
+    let mut plans = Vec::new();
+    if !exists(document) {
+        return plans;
+    }
+    for_each_field(document, table, |field, seen| {
+        // A fold is a write, so it would renew a time to live.
+        let has_ttl = schema.field(schema.current_name(field)).is_some_and(|declared| declared.ttl_ms.is_some());
+        // Readers see the cells under all names of a renamed field as one counter.
+        if has_ttl || schema.names(field).any(|name| name != field && document.cells_of(name).next().is_some()) {
+            return;
+        }
+        if seen.iter().all(|cell| cell.kind == FieldKind::Map) {
+            plans.extend(
+                map::keys(&seen).iter().map(|(key, seen)| fold::plan(document, (field, Some(key)), seen, until)),
+            );
+        } else {
+            plans.push(fold::plan(document, (field, None), &seen, until));
+        }
+    });
+    plans.retain(|ops| !ops.is_empty());
+    plans
+}

@@ -1,0 +1,237 @@
+//! Forgets an ephemeral member that has been gone for its [`forget_ms`](crate::engine::Expiry::forget_ms).
+//!
+//! The voters count that time as they count an [absence](super::expiry): only while they have a quorum. Then one of
+//! them deletes the member's document, and adds the node to a *mark*. From then on, members refuse its links, and
+//! nothing waits for its return. Only its rows in the clock stay, because an old disk can still hold its dots.
+//!
+//! Marks are numbered, so that the [fold](crate::crdt::counter::fold) of counters can name all nodes up to one of them.
+//! They are elements of sets in the documents `members/forgotten-<n>`, and so they travel and last as all data does.
+//!
+//! ```text
+//! mark   the number, and the keys of the nodes: all in hex, with spaces between them
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::expiry::{TURN_MS, WRITTEN_AT_ONCE};
+use super::gate::FEATURE_LEVEL;
+use super::member::{self, GONE_MS, Member};
+use super::{Membership, MembershipView};
+use crate::clock::{Dot, HybridTime, NodeId};
+use crate::crdt::Value;
+use crate::document::{Address, CellKey, Document, Edit, Write};
+use crate::engine::Now;
+
+/// The start of the ids of the documents with marks.
+pub const MARKS: &str = "forgotten-";
+/// A node reads a changed document whole, so each has only this many marks.
+const MARKS_PER_DOCUMENT: u64 = 64;
+const FIELD: &str = "marks";
+/// A voter records its count at this interval, so a restart of all voters loses no more.
+const RECORD_MS: u64 = 6 * 3_600_000;
+/// A wait can be longer by this part, so that the members of that time share one write.
+const BATCH_PART: u64 = 12;
+
+/// The nodes that the cluster has forgotten.
+#[derive(Clone, Debug, Default)]
+pub struct Marks {
+    by_node: BTreeMap<u64, u64>,
+    writes: BTreeMap<u64, (HybridTime, Dot)>,
+}
+
+impl Marks {
+    /// The number of each node's mark, by the [key](NodeId::key) of the node.
+    pub fn by_node(&self) -> &BTreeMap<u64, u64> {
+        &self.by_node
+    }
+
+    /// The number of the node's mark. `None` unless it is forgotten.
+    pub fn of(&self, node: &NodeId) -> Option<u64> {
+        self.by_node.get(&node.key()).copied()
+    }
+
+    /// The highest number of a mark, or 0.
+    pub fn last(&self) -> u64 {
+        self.writes.last_key_value().map_or(0, |(number, _)| *number)
+    }
+
+    /// The op that has written a mark with this number, and its time.
+    pub fn write_of(&self, number: u64) -> Option<(HybridTime, Dot)> {
+        self.writes.get(&number).copied()
+    }
+
+    /// Adds the marks of a document. No mark ever ends.
+    pub(super) fn read(&mut self, document: &Document) {
+        for cell in document.cells_of(FIELD) {
+            let element = CellKey::decode(cell.key).and_then(|key| Value::decode(key.sub).ok());
+            let (Some(Value::Str(mark)), Some(entry)) = (element, cell.valued().next()) else { continue };
+            let mut words = mark.split(' ').filter_map(|word| u64::from_str_radix(word, 16).ok());
+            let Some(number) = words.next() else { continue };
+            self.writes.insert(number, (entry.at, entry.dot));
+            for node in words {
+                let known = self.by_node.entry(node).or_default();
+                *known = number.max(*known);
+            }
+        }
+    }
+}
+
+/// When this node must next write about each ephemeral member that is gone.
+#[derive(Debug, Default)]
+pub(super) struct Countdowns {
+    /// For how long this process has been a voter with a quorum, in ms. The deadlines are times of this clock.
+    pub counted_ms: u64,
+    /// The deadline, and for how long the member will have been gone by then.
+    by_node: BTreeMap<NodeId, (u64, u64)>,
+    by_time: BTreeSet<(u64, NodeId)>,
+}
+
+impl Countdowns {
+    pub fn is_empty(&self) -> bool {
+        self.by_node.is_empty()
+    }
+
+    /// Call this after the member's document has changed.
+    pub fn note(&mut self, node: NodeId, member: Option<&Member>) {
+        if let Some((due_ms, _)) = self.by_node.remove(&node) {
+            self.by_time.remove(&(due_ms, node));
+        }
+        let Some(member) = member.filter(|member| member.left && member.expiry.is_ephemeral) else { return };
+        let wait_ms = member.expiry.forget_ms.saturating_sub(member.gone_ms).min(RECORD_MS);
+        let due_ms = (self.counted_ms + wait_ms).next_multiple_of((wait_ms / BATCH_PART).max(1));
+        self.by_node.insert(node, (due_ms, member.gone_ms.saturating_add(due_ms - self.counted_ms)));
+        self.by_time.insert((due_ms, node));
+    }
+}
+
+/// The record that a voter writes about an ephemeral member that is gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gone {
+    /// It has been gone for this long, in ms.
+    For(u64),
+    /// It is forgotten.
+    ForGood,
+}
+
+impl Membership {
+    /// Follows a change of a document with marks. Returns the forgotten nodes that still have a member document.
+    pub fn read_marks(&mut self, document: &Document) -> Vec<NodeId> {
+        self.members.read_marks(document);
+        self.members.keys().copied().filter(|node| self.members.is_forgotten(node)).collect()
+    }
+}
+
+impl MembershipView<'_> {
+    /// The records that this node must write now.
+    pub(in crate::engine) fn forgettings_due(&self, now: Now) -> Vec<(NodeId, Gone)> {
+        let Countdowns { counted_ms, by_node, by_time } = &self.membership.countdowns;
+        let is_idle = by_time.first().is_none_or(|(due_ms, _)| due_ms > counted_ms);
+        if is_idle || !self.members().is_gate_open(FEATURE_LEVEL) || !self.may_record_absences(now) {
+            return Vec::new();
+        }
+        let voters = self.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();
+        let turn_ms = TURN_MS * voters.range(..self.own.id.node).count() as u64;
+        let due = by_time.iter().take_while(|(due_ms, _)| due_ms + turn_ms <= *counted_ms).map(|(_, node)| *node);
+        // A member that has just returned must catch up before it can say so.
+        let gone = due.filter(|node| !voters.contains(node) && !self.has_link_to_voter(node));
+        let record = |node| {
+            let (member, (_, gone_ms)) = (self.members().get(&node)?, *by_node.get(&node)?);
+            Some((node, if gone_ms >= member.expiry.forget_ms { Gone::ForGood } else { Gone::For(gone_ms) }))
+        };
+        gone.filter_map(record).take(WRITTEN_AT_ONCE).collect()
+    }
+}
+
+/// The writes for these records.
+pub(in crate::engine) fn plan(due: &[(NodeId, Gone)], marks: &Marks) -> Vec<(Address, Write)> {
+    let write = |(node, gone): &(NodeId, Gone)| {
+        let write = match gone {
+            Gone::For(ms) => Write::Edits(vec![Edit::Set { field: GONE_MS.into(), value: (*ms).into() }]),
+            Gone::ForGood => Write::Delete,
+        };
+        Some((member::address(*node).ok()?, write))
+    };
+    let new = due.iter().filter(|(node, gone)| *gone == Gone::ForGood && marks.of(node).is_none());
+    let number = marks.last().saturating_add(1);
+    let words = Vec::from_iter([number].into_iter().chain(new.map(|(node, _)| node.key())).map(|it| format!("{it:x}")));
+    let address = Address::new(member::COLLECTION, &format!("{MARKS}{}", number / MARKS_PER_DOCUMENT));
+    let add = Write::Upsert(vec![Edit::Add { field: FIELD.into(), value: words.join(" ").into() }]);
+    let mark = address.ok().filter(|_| words.len() > 1).map(|address| (address, add));
+    mark.into_iter().chain(due.iter().filter_map(write)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::message::Refusal;
+    use crate::engine::test_cluster::TestCluster;
+    use crate::engine::{Event, Expiry};
+
+    const FORGET_MS: u64 = 40_000;
+
+    /// Three voters, and the member 3, which is cut off and has expired a few seconds ago.
+    fn with_expired_member(is_ephemeral: bool) -> TestCluster {
+        let mut world = TestCluster::new(3);
+        world.run(20_000);
+        let lost = world.join_as("lost");
+        world.nodes[lost].replica.config.expiry = Expiry { after_ms: 5_000, forget_ms: FORGET_MS, is_ephemeral };
+        world.announce(lost);
+        world.settle();
+        world.partition(&[3], &[0, 1, 2]);
+        world.run(12_000);
+        assert!(world.replica(0).members().has_expired(&world.id(3)));
+        world
+    }
+
+    fn is_forgotten(world: &TestCluster) -> [bool; 3] {
+        [0, 1, 2].map(|node| world.replica(node).members().is_forgotten(&world.id(3)))
+    }
+
+    #[test]
+    fn only_time_with_a_quorum_counts() {
+        let mut world = with_expired_member(true);
+        world.partition(&[0], &[1, 2]);
+        world.partition(&[1], &[2]);
+        world.run(2 * FORGET_MS);
+        world.heal();
+        world.partition(&[3], &[0, 1, 2]);
+        world.run(FORGET_MS / 2);
+        assert_eq!(is_forgotten(&world), [false; 3]);
+        world.run(FORGET_MS);
+        assert_eq!(is_forgotten(&world), [true; 3]);
+    }
+
+    #[test]
+    fn a_permanent_member_is_never_forgotten() {
+        let mut world = with_expired_member(false);
+        world.run(2 * FORGET_MS);
+        assert_eq!(is_forgotten(&world), [false; 3]);
+    }
+
+    #[test]
+    fn a_forgotten_node_is_refused_also_after_a_restart_and_satisfies_no_token() {
+        let mut world = with_expired_member(true);
+        world.set(3, "notes/unsent", "n", 1);
+        world.run(2 * FORGET_MS);
+        (0..3).for_each(|node| world.restart(node, None));
+        world.heal();
+        world.run(20_000);
+        let is_refusal = |event: &Event| matches!(event, Event::Refused { refusal: Refusal::Forgotten, .. });
+        assert!(world.nodes[3].events.iter().any(is_refusal));
+        let voter = world.replica(0);
+        assert!(!voter.state().is_visible("notes/unsent") && !voter.members().contains_key(&world.id(3)));
+        let token = voter.sessions().token_of_all(voter.state().clock());
+        assert_eq!([1, 3].map(|node| world.replica(node).sessions().satisfies(&token)), [true, false]);
+    }
+
+    #[test]
+    fn a_long_wait_is_recorded_in_steps() {
+        let (mut countdowns, node) = (Countdowns::default(), NodeId([1; 32]));
+        let mut member = Member { left: true, expiry: Expiry::EPHEMERAL, ..Member::default() };
+        for hours in [6, 12, 18, 24] {
+            countdowns.note(node, Some(&member));
+            (countdowns.counted_ms, member.gone_ms) = countdowns.by_node[&node];
+            assert_eq!([countdowns.counted_ms, member.gone_ms], [hours * 3_600_000; 2]);
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Folds the counter shares of forgotten members, once they are [`Final`].
+//!
+//! A mark does not make a share final: a member that was cut off together with the forgotten node may hold a later
+//! one, or may have reset the counter without knowing the last. So the first voter waits until each member has reported
+//! that it has the voter's clock, and until the voter has all that the member had by then. If that has brought no
+//! further op of a forgotten node, everybody has seen the same shares, and nobody can get another one.
+//!
+//! An expired member is awaited too, until it returns or is forgotten. In a fleet whose hosts come and go, that takes a
+//! day, so the wait continues after a restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use folkmoot_core::clock::{Clock, NodeId};
+use folkmoot_core::document::Address;
+use folkmoot_core::engine::{Mutant, Replica};
+use serde::{Deserialize, Serialize};
+
+use super::sweep::{STEP_EVERY, Step, is_first_voter};
+use super::waiting::until_members;
+use super::{Note, UpkeepHost};
+
+/// The pauses of a wait grow from the first of these times to the second.
+const PAUSE: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(60)];
+/// One look at the replica finds the documents of this many ops.
+const OPS_AT_ONCE: u64 = 16_384;
+
+/// The wait for the members.
+#[derive(Debug, Serialize, Deserialize)]
+struct Wait {
+    /// The last mark at its start.
+    last: u64,
+    /// The number of ops of the nodes up to that mark.
+    ops: u64,
+    awaited: BTreeSet<NodeId>,
+}
+
+/// The rows of forgotten nodes whose documents this process has folded, and the number of their ops.
+#[derive(Debug, Default)]
+struct Folded {
+    clock: Clock,
+    ops: u64,
+}
+
+impl Folded {
+    /// Adds the rows of the nodes up to the mark `last`. Visits only the rows that are not folded yet.
+    fn until(&self, replica: &Replica, last: u64) -> Self {
+        let (state, marks) = (replica.state(), replica.members().marks());
+        let mut next = Self { clock: self.clock.clone(), ops: self.ops };
+        for (slot, seq) in state.clock().above(&self.clock) {
+            if marks.of(&state.replica_table().id(slot).node).is_some_and(|mark| mark <= last) {
+                next.ops += seq - self.clock.get(slot);
+                next.clock.set(slot, seq);
+            }
+        }
+        next
+    }
+}
+
+pub(super) async fn fold_shares<H: UpkeepHost>(host: H) {
+    let mut folded = Folded::default();
+    loop {
+        until_members(&host, may_fold).await;
+        let changes = host.member_changes();
+        let last = host.look(|replica| replica.members().marks().last());
+        if host.look(|replica| folded.until(replica, last).ops == folded.ops) {
+            host.members_changed_since(changes).await;
+        } else if let Some(next) = fold_next(&host, &folded).await {
+            folded = next;
+        }
+        host.sleep(2 * PAUSE[0]).await;
+    }
+}
+
+/// A member of an older version could not read the fold, and does not refuse the forgotten nodes.
+fn may_fold(replica: &Replica) -> bool {
+    let members = replica.members();
+    members.marks().last() > 0 && members.outdated().next().is_none() && is_first_voter(replica)
+}
+
+/// Returns `None` if the wait must begin again.
+async fn fold_next<H: UpkeepHost>(host: &H, folded: &Folded) -> Option<Folded> {
+    let saved = host.load(Note::Folding).and_then(|bytes| serde_json::from_slice::<Wait>(&bytes).ok());
+    let mut wait = host.look(|replica| {
+        let (members, last) = (replica.members(), replica.members().marks().last());
+        let is_open =
+            |it: &Wait| it.last <= last && it.ops > folded.ops && it.ops == folded.until(replica, it.last).ops;
+        let awaited = members.present().chain(members.expired().copied()).collect();
+        saved.filter(is_open).unwrap_or_else(|| Wait { last, ops: folded.until(replica, last).ops, awaited })
+    });
+    hear_from_all(host, &mut wait, |_, _| true).await?;
+    // Meanwhile, nodes may have joined through a member that was behind, and another voter may have folded.
+    wait.awaited = host.look(|it| it.members().present().chain(it.members().expired().copied()).collect());
+    let settled = hear_from_all(host, &mut wait, |replica, node| !replica.members().is_ephemeral(node)).await?;
+    let next = Some(host.look(|replica| folded.until(replica, wait.last))).filter(|next| next.ops == wait.ops)?;
+    let (names, mut after) = (documents(host, &folded.clock, &next.clock).await, None::<String>);
+    loop {
+        let step = host.look(|replica| {
+            let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+            let rest = names.range::<str, _>((from, Bound::Unbounded));
+            let rest = rest.filter_map(|name| Some((name, replica.state().document(name)?)));
+            Step::over(rest, |name, _| !replica.plan_folds(name, wait.last, &settled).is_empty())
+        });
+        if !step.selected.is_empty() {
+            let fold = |it: &mut Replica, selected: &[Address], now| it.fold_shares(selected, wait.last, &settled, now);
+            host.takes_writes().then(|| host.remove_by(|_, _| step.selected, fold))?.ok()?;
+        }
+        after = step.next;
+        if after.is_none() {
+            return Some(next);
+        }
+        host.sleep(STEP_EVERY).await;
+    }
+}
+
+/// Waits until each awaited member has the present clock of this node, and this node has all that the member had by
+/// then. Returns that clock. `may_return` says which of the expired members to wait for.
+async fn hear_from_all<H: UpkeepHost>(
+    host: &H,
+    wait: &mut Wait,
+    may_return: fn(&Replica, &NodeId) -> bool,
+) -> Option<Clock> {
+    let (clock, started) = (host.look(|replica| replica.state().clock().clone()), host.clock());
+    let (mut reports, mut saved_len) = (BTreeMap::<NodeId, Clock>::new(), 0);
+    while host.look(may_fold) {
+        host.look(|replica| {
+            let members = replica.members();
+            wait.awaited.retain(|node| {
+                if let Some(peer) = replica.peers().get(node).filter(|peer| peer.durable.covers_all(&clock)) {
+                    // A busy member is always ahead, so its first report counts, unless its disk was set back since.
+                    reports.entry(*node).or_insert_with(|| peer.durable.clone()).meet(&peer.durable);
+                }
+                let is_member = members.is_present(node) || members.has_expired(node) && may_return(replica, node);
+                let is_heard = reports.get(node).is_some_and(|report| replica.state().clock().covers_all(report));
+                is_member && !is_heard && *node != replica.id().node
+            });
+        });
+        if wait.awaited.is_empty() || host.planted(Mutant::FoldedEarly) {
+            return Some(clock);
+        }
+        if std::mem::replace(&mut saved_len, wait.awaited.len()) != wait.awaited.len()
+            && let Err(error) = host.save(Note::Folding, serde_json::to_vec(&*wait).unwrap_or_default()).await
+        {
+            tracing::debug!(error, "after a restart, the wait for the fold of counters begins again");
+        }
+        host.sleep(((host.clock() - started) / 8).clamp(PAUSE[0], PAUSE[1])).await;
+    }
+    None
+}
+
+/// The documents with ops between these clocks, and those with copies of removed shares.
+async fn documents<H: UpkeepHost>(host: &H, low: &Clock, high: &Clock) -> BTreeSet<Arc<str>> {
+    let mut names: BTreeSet<Arc<str>> =
+        host.look(|replica| replica.state().leftovers_from(Bound::Unbounded).map(|(name, _)| name.clone()).collect());
+    let mut read = 0;
+    for (slot, seq) in Vec::from_iter(high.above(low)) {
+        for from in (low.get(slot)..seq).step_by(OPS_AT_ONCE as usize) {
+            let found = host.look(|replica| replica.state().names_with_ops(slot, from, seq.min(from + OPS_AT_ONCE)));
+            read += 1 + found.len() as u64;
+            names.extend(found);
+            if read >= OPS_AT_ONCE {
+                read = 0;
+                host.sleep(STEP_EVERY).await;
+            }
+        }
+    }
+    names
+}

@@ -1,0 +1,86 @@
+//! Lets a node that the cluster has forgotten begin again as a new member, without destroying what it had.
+//!
+//! When a peer refuses the node, it stops taking writes, and leaves a note in its data directory. The next start renames
+//! its store, its history, its checkpoints and its key. The key goes last, so a start that is interrupted repeats.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::keys::{Ed25519, Keys};
+
+use super::handle::Members;
+use crate::runtime::settings::RunError;
+use crate::store::{DataDir, durable};
+
+/// This file has the id of the forgotten node, and then the addresses of the member that refused it: one on each line.
+const NOTE: &str = "forgotten";
+const SET_ASIDE: [&str; 4] = ["store", "history", "checkpoints", "node.key"];
+
+/// Waits until a peer says that this node is forgotten. Then writes the note, and lets [`Members::forgotten`] return.
+pub(crate) async fn watch(members: Members, data_dir: Option<PathBuf>) {
+    let inner = &members.node.inner;
+    let mut refusals = inner.refused.subscribe();
+    let peer = loop {
+        if let Some(peer) = inner.forgotten_by.get() {
+            break *peer;
+        }
+        if !inner.unless_stopping(refusals.changed()).await {
+            return;
+        }
+    };
+    tracing::error!("{}", RunError::Forgotten);
+    let mut lines = vec![members.node.id().to_string()];
+    lines.extend(inner.replica.read().members().get(&peer).map(|member| member.addresses.clone()).unwrap_or_default());
+    let write = move || {
+        let Some(path) = data_dir.map(|dir| dir.join(NOTE)) else { return Ok(()) };
+        durable::write_file(&path, lines.join("\n").as_bytes(), 0o600).map_err(|error| failure(&path, &error))
+    };
+    let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|panic| Err(panic.to_string()));
+    members.state.forgotten.send_replace(Some(written));
+}
+
+impl Members {
+    /// Returns when this node is forgotten, and can be started again.
+    pub(super) async fn forgotten(&self) -> RunError {
+        let mut noted = self.state.forgotten.subscribe();
+        match noted.wait_for(Option::is_some).await.ok().and_then(|written| written.clone()) {
+            Some(Err(cause)) => RunError::Failed(cause),
+            _ => RunError::Forgotten,
+        }
+    }
+}
+
+/// Sets the files of a forgotten node aside. Returns addresses to join, because the settings may name none.
+pub(crate) fn begin_again(dir: &DataDir) -> Result<Vec<String>, RunError> {
+    let Ok(note) = std::fs::read_to_string(dir.path().join(NOTE)) else { return Ok(Vec::new()) };
+    let (mut lines, own) = (note.lines(), Ed25519::from_seed(&*dir.node_key()?).node());
+    if lines.next() == Some(own.to_string().as_str()) {
+        set_aside(dir.path(), own).map_err(|error| RunError::Failed(failure(dir.path(), &error)))?;
+    }
+    Ok(lines.filter_map(|address| crate::net::peer_address(address).ok()).collect())
+}
+
+fn set_aside(dir: &Path, node: NodeId) -> io::Result<()> {
+    let aside = |name: &str| dir.join(format!("{name}.forgotten-{}", node.short()));
+    for name in SET_ASIDE.into_iter().filter(|name| dir.join(name).exists()) {
+        std::fs::rename(dir.join(name), aside(name))?;
+        durable::sync_dir(dir)?;
+    }
+    if aside("store").exists() {
+        tracing::warn!(
+            "the cluster has forgotten the node {node}, so this host joins as a new member. Writes that it had not sent \
+             are only in {0}. To export them, stop this node, and run `folkmoot checkpoint rescue {0} FILE`, `folkmoot \
+             run --data-dir NEW_DIR --restore FILE` and `folkmoot export`",
+            aside("store").display()
+        );
+    }
+    Ok(())
+}
+
+fn failure(path: &Path, error: &io::Error) -> String {
+    let path = path.display();
+    format!(
+        "the cluster has forgotten this node, but it cannot write to {path}: {error}. Check the disk, and start it again"
+    )
+}
