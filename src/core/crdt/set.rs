@@ -68,10 +68,21 @@ impl Set<'_> {
     /// With `is_diff`, it writes no element that the set has already.
     pub fn add(&self, plan: &mut Plan<'_>, value: &Json, is_diff: bool) -> Result<(), Refusal> {
         let cell_key = plan.part_key(self.kind, &element(value)?);
-        start(plan, self.kind, self.live.is_empty());
         let state = plan.state_at(&cell_key);
+        // An element of a list or of the default has a cell of its own only once somebody has added or removed it.
+        let has_no_cell = || state.live.is_empty() && self.live.iter().all(|kind| !kind.is_set() || *kind == self.kind);
+        if is_diff && has_no_cell() && self.is_listed(plan, value) {
+            return Ok(());
+        }
+        start(plan, self.kind, self.live.is_empty());
         plan.push_at(cell_key, if is_diff { ensure(&state) } else { Some(add(&state)) });
         Ok(())
+    }
+
+    fn is_listed(&self, plan: &Plan<'_>, value: &Json) -> bool {
+        let lists = self.register.iter().flat_map(lists).map(|(_, items)| items);
+        let default = plan.shown_default(self.live.is_empty()).and_then(Json::as_array);
+        lists.chain(default.cloned()).any(|items| items.contains(value))
     }
 
     /// The removal of a missing element writes nothing.
@@ -81,12 +92,7 @@ impl Set<'_> {
             return Err(Refusal::GrowOnly);
         }
         let is_added = |kind: &FieldKind| kind.is_set() && has(&plan.state_at(&plan.part_key(*kind, &element)));
-        let is_listed = || {
-            let lists = register.iter().flat_map(lists).map(|(_, items)| items);
-            let default = plan.shown_default(live.is_empty()).and_then(Json::as_array);
-            lists.chain(default.cloned()).any(|items| items.contains(value))
-        };
-        if !live.iter().any(is_added) && !is_listed() {
+        if !live.iter().any(is_added) && !self.is_listed(plan, value) {
             return Ok(());
         }
         let (before, lists) = (plan.out.len(), older_lists(plan, register.as_ref()));

@@ -129,6 +129,11 @@ impl<'p> FieldPlan<'p> {
         if intent == Intent::Update && used.is_some_and(|used| has_no_conflict(seen, &used)) && is_shown() {
             return Ok(());
         }
+        // Readers see a default like a value. But only a write starts a time to live.
+        let has_ttl = self.declared.is_some_and(|declared| declared.ttl_ms.is_some());
+        if intent == Intent::Update && used.is_none() && self.plan.default == Some(value) && !has_ttl {
+            return Ok(());
+        }
         let field = match (self.declared, used) {
             (Some(declared), _) if declared.kind.fits(value) || declared.kind == FieldKind::Contested => declared,
             // A document that was read can be written back, also with a value from before the schema.

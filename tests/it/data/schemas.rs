@@ -148,3 +148,25 @@ async fn each_side_of_a_partition_deletes_and_a_renewed_document_comes_back_whol
     }
     assert_eq!(left, [(json!("idle"), json!(true))], "the renewing side never loses its document");
 }
+
+#[tokio::test]
+async fn an_edit_with_diff_does_not_write_a_default() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let defaults = json!({
+        "lww": "a", "contested": 1, "pncounter": 2, "max": 3, "flag": true, "orset": ["a"], "text": "a",
+        "json": { "a": 1 },
+    });
+    let (mut fields, mut edits) = (json!({}), vec![json!({ "field": "orset", "add": "a" })]);
+    for (kind, default) in defaults.as_object().unwrap() {
+        fields[kind] = json!({ "type": kind, "default": default });
+        edits.push(json!({ "field": kind, "set": default }));
+    }
+    http.ask("PUT", "/v1/schemas/hosts", &[], json!({ "fields": fields })).await.ok();
+    http.put("hosts/a", json!({})).await.ok();
+    let media = [("content-type", "application/vnd.folkmoot.ops+json")];
+    for edit in edits {
+        let receipt = http.ask("PATCH", "/v1/docs/hosts/a?diff=true", &media, json!([edit])).await.ok();
+        assert!(receipt["dot"].is_null(), "{edit}");
+    }
+}
