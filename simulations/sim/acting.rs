@@ -10,20 +10,22 @@ use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, Edit, Patch, Revision, Write};
 use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, Waiter};
 use folkmoot_core::engine::{Awaited, Replica, schemas};
-use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::{self, Amounts, Capacities};
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::{LockError, ask_lock, held, renew};
 use folkmoot_fleet::write::WriteError;
+use folkmoot_fleet::{Host, handover};
 use serde_json::{Map, Value as Json};
 
 use super::actor::{Action, Change, Lock, Turn};
 use super::driver::Driver;
 use super::evidence::{describe, has_op};
+use super::fault::FaultKind;
 use super::flows::SimHost;
 use super::host::EPOCH_MS;
 use super::invariant::{Documents, When};
 use super::names::node_name;
+use super::oracle::handover::Holders;
 use super::rng::Rng;
 use super::trace::What;
 use super::validation::check_writable;
@@ -47,6 +49,8 @@ pub struct Acting {
     obstacles: BTreeMap<usize, String>,
     /// The invariants that had something to check.
     checked: BTreeSet<usize>,
+    /// The holders of each lock.
+    holders: BTreeMap<String, Holders>,
 }
 
 /// An actor on one node.
@@ -58,21 +62,29 @@ struct ActorCopy {
     turns: u64,
     /// The generation of the process that keeps the lock, and its token.
     kept: Option<(u64, u64)>,
+    /// The fencing token of the current turn.
+    token: Option<u64>,
 }
 
-/// Takes or renews the lock, and returns its token.
-async fn take_lock(host: &SimHost, lock: &Lock, holder: String, kept: Option<u64>) -> Result<u64, LockError> {
+/// Takes or renews the lock. Returns its token, and whether earlier writes may be missing.
+async fn take_lock(host: &SimHost, lock: &Lock, holder: String, kept: Option<u64>) -> Result<(u64, bool), String> {
+    // A later answer would leave too little of the lease.
+    let (asked, half) = (host.clock(), Duration::from_millis(lock.lease.0 / 2));
+    let late = |()| "the voters did not answer within half of the lease".to_owned();
     if let Some(token) = kept {
-        match renew(host, &lock.name, token).await {
+        match either(renew(host, &lock.name, token), host.sleep_until(asked + half)).await.map_err(late)? {
             Err(LockError::NotHolder { .. } | LockError::Held { .. }) => {}
-            renewed => return renewed.map(|grant| grant.token),
+            renewed => return renewed.map(|_| (token, false)).map_err(|error| error.to_string()),
         }
     }
     let waiter = Waiter { holder, request: host.draw(), lease_ms: lock.lease.0 };
-    match ask_lock(host, &lock.name, LockChange::Acquire { waiter, waits: false, expired: None }).await? {
-        LockVerdict::Granted(lock) => Ok(lock.token),
-        verdict => Err(held(verdict.lock())),
-    }
+    let asking = ask_lock(host, &lock.name, LockChange::Acquire { waiter, waits: false, expired: None });
+    let grant = match either(asking, host.sleep_until(asked + half)).await.map_err(late)? {
+        Ok(LockVerdict::Granted(granted)) => handover::grant(host, &lock.name, granted, asked).await,
+        Ok(verdict) => return Err(held(verdict.lock()).to_string()),
+        Err(error) => return Err(error.to_string()),
+    };
+    if grant.expires < host.clock() + half / 2 { Err(late(())) } else { Ok((grant.token, grant.writes_may_be_missing)) }
 }
 
 /// Reserves, writes and releases. `is_main` is false for the write of an actor that did not get its lock.
@@ -171,7 +183,7 @@ impl Acting {
                 let mut rng = Rng::of(world.plan.seed, &format!("actor {} on {host}", actor.name));
                 let at_us = actor.from.us().saturating_add(rng.below(actor.every.us()));
                 world.at(at_us, Next::Turn { copy: self.copies.len() });
-                self.copies.push(ActorCopy { actor: index, host, rng, turns: 0, kept: None });
+                self.copies.push(ActorCopy { actor: index, host, rng, turns: 0, kept: None, token: None });
             }
         }
     }
@@ -213,18 +225,10 @@ impl Acting {
         let kept = kept.filter(|(generation, _)| *generation == world.hosts[host].generation).map(|(_, token)| token);
         let holder = format!("{holder} on {}", node_name(host));
         world.begin_flow(host, Some(subject), |sim_host| async move {
-            // A later answer would leave too little of the lease.
-            let timeout = sim_host.sleep(Duration::from_millis(lock.lease.0 / 2));
-            let taken = match either(take_lock(&sim_host, &lock, holder, kept), timeout).await {
-                Ok(taken) => taken.map_err(|error| error.to_string()),
-                Err(()) => Err("the voters did not answer within half of the lease".to_owned()),
-            };
+            let taken = take_lock(&sim_host, &lock, holder, kept).await;
             sim_host.report(move |programs, world| {
                 match &taken {
-                    Ok(token) if lock.keep => {
-                        programs.acting.copies[copy].kept = Some((world.hosts[host].generation, *token));
-                    }
-                    Ok(_) => {}
+                    Ok(grant) => programs.acting.actor_got_lock(world, copy, &lock, *grant),
                     Err(cause) => {
                         programs.acting.actor_is_stopped(world, copy, format!("it did not get its lock: {cause}"))
                     }
@@ -234,7 +238,21 @@ impl Acting {
         });
     }
 
-    fn actor_decides(&mut self, world: &mut World, copy: usize, token: Option<u64>) {
+    fn actor_got_lock(&mut self, world: &mut World, copy: usize, lock: &Lock, (token, is_warned): (u64, bool)) {
+        use FaultKind::{BitFlip, Clone, Hostile, LostWrite, Misdirect, Restore, Rewind};
+        let host = self.copies[copy].host;
+        self.copies[copy].kept = lock.keep.then_some((world.hosts[host].generation, token));
+        // These faults can take back what the voters have decided.
+        let breaks_votes = |kind| matches!(kind, BitFlip | Clone | Hostile | LostWrite | Misdirect | Restore | Rewind);
+        let is_promised = !world.plan.scenario.faults.iter().any(|fault| breaks_votes(fault.kind));
+        let Some(replica) = world.hosts[host].replica().filter(|_| is_promised) else { return };
+        let verdict = self.holders.entry(lock.name.clone()).or_default().granted(&lock.name, token, is_warned, replica);
+        world.record_verdict(host, verdict);
+    }
+
+    fn actor_decides(&mut self, world: &mut World, copy: usize, grant: Option<(u64, bool)>) {
+        let (token, writes_may_be_missing) = (grant.map(|(token, _)| token), matches!(grant, Some((_, true))));
+        self.copies[copy].token = token;
         let random = self.copies[copy].rng.below(1_000_000);
         let ActorCopy { actor: index, host, turns, .. } = self.copies[copy];
         let (actor, collections) = (&world.plan.scenario.actors[index], &self.collections);
@@ -242,7 +260,7 @@ impl Acting {
             collections.contains(collection) || actor.is_closure() && check_writable(collection).is_ok()
         });
         let now_ms = world.now(host).wall_ms as i64 - EPOCH_MS as i64;
-        let turn = Turn { node: host, number: turns, now_ms, random, token, documents };
+        let turn = Turn { node: host, number: turns, now_ms, random, token, writes_may_be_missing, documents };
         let is_main = actor.lock.is_none() || token.is_some();
         let unlock = actor.lock.as_ref().filter(|lock| !lock.keep).map(|lock| lock.name.clone()).zip(token);
         let action = match actor.decide(&turn, collections) {
@@ -271,6 +289,11 @@ impl Acting {
 
     fn actor_wrote(&mut self, world: &mut World, copy: usize, document: String, change: String, is_main: bool) {
         let ActorCopy { actor, host, .. } = self.copies[copy];
+        if let Some((lock, token)) = world.plan.scenario.actors[actor].lock.as_ref().zip(self.copies[copy].token)
+            && let Some(replica) = world.hosts[host].replica()
+        {
+            self.holders.entry(lock.name.clone()).or_default().wrote(token, replica.id(), replica.own_seq());
+        }
         self.acted.extend(is_main.then_some(actor));
         if world.statistics.writes == 0 {
             world.spread_begins();

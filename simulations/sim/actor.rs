@@ -13,7 +13,7 @@ use super::invariant::{Closure, Documents, add_document, lists};
 use super::names::{self, node_name};
 
 /// The variables of `document`. All other expressions also have `doc` and `id`.
-pub(super) const VARIABLES: [&str; 5] = ["node", "turn", "now_ms", "random", "token"];
+pub(super) const VARIABLES: [&str; 6] = ["node", "turn", "now_ms", "random", "token", "writes_may_be_missing"];
 
 /// A program that runs on some nodes. In each turn, it reads the state of its node, and may write one document.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -105,6 +105,8 @@ pub struct Turn<'a> {
     pub random: u64,
     /// The fencing token of its lock. `None` if it has no lock, or did not get it.
     pub token: Option<u64>,
+    /// True if it has just got its lock, and its node may lack writes of the earlier holders.
+    pub writes_may_be_missing: bool,
     /// The documents of its node. A closure gets all collections that are not Folkmoot's own.
     pub documents: &'a Documents,
 }
@@ -219,7 +221,9 @@ impl Actor {
         let mut variables = lists(collections, turn.documents);
         let Turn { node, number, now_ms, random, token, .. } = turn;
         let values = [json!(node_name(*node)), json!(number), json!(now_ms), json!(random), json!(token.unwrap_or(0))];
-        variables.extend(VARIABLES.map(str::to_owned).into_iter().zip(values));
+        variables.extend(
+            VARIABLES.map(str::to_owned).into_iter().zip(values.into_iter().chain([json!(turn.writes_may_be_missing)])),
+        );
         let lacks_lock = self.lock.is_some() && token.is_none();
         if lacks_lock && self.otherwise.is_none() {
             return Ok(None);

@@ -165,6 +165,8 @@ fn planted_bugs_are_found() {
         ("conflicts-settle-alike", Mutant::UnknownFieldLost, "state"),
         ("capacity-is-never-exceeded", Mutant::AuditSkips, "audit"),
         ("removed-stays-removed", Mutant::CheckpointForgetsDeletion, "checkpoints"),
+        ("locks-bring-writes", Mutant::WritesNotAwaited, "handover"),
+        ("locks-bring-writes", Mutant::ExpiryNotTold, "handover"),
         ("locks-are-fenced", Mutant::RestoreRepeatsToken, "checkpoints"),
     ];
     for (name, mutant, oracle) in bugs {

@@ -34,6 +34,7 @@ pub mod policy;
 pub mod resolver;
 pub mod selection;
 pub mod services;
+pub mod session;
 pub mod task_state;
 pub mod tasks;
 pub mod time;

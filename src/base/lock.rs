@@ -4,6 +4,11 @@ use std::cmp::Ordering;
 use std::fmt::Debug;
 
 use crate::address::Address;
+use crate::session::SessionToken;
+
+/// The warning for a holder whose grant has `writes_may_be_missing`.
+pub const WRITES_MAY_BE_MISSING: &str =
+    "earlier writes may be missing, because a holder has died or its node is cut off: check what you read";
 
 /// A lock that was granted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +22,19 @@ pub struct Grant<T> {
     /// After this time, others may get the lock. So renew the lease well before this time. The lease is measured from
     /// the moment just before the request was sent.
     pub expires: T,
+    /// The writes of the earlier holders. Wait for them before you read at another node.
+    pub clock: SessionToken,
+    /// False if this node has all that the earlier holders wrote. Only `acquire` and `claim` wait for these
+    /// writes, so it is always true in a renewal, for a VM, and for a lock that a decision takes.
+    pub writes_may_be_missing: bool,
+}
+
+impl<T> Grant<T> {
+    /// A grant that promises nothing about earlier writes.
+    pub fn new(name: &str, holder: &str, token: u64, expires: T) -> Self {
+        let (name, holder) = (name.to_owned(), holder.to_owned());
+        Self { name, holder, token, expires, clock: SessionToken::default(), writes_may_be_missing: true }
+    }
 }
 
 /// The reason why an operation on a lock failed.

@@ -7,6 +7,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::edit::Edit;
 use crate::lease::LeaseState;
+use crate::session::SessionToken;
 use crate::task_state::TaskState;
 
 /// The queue that is used if a task names no queue.
@@ -53,8 +54,12 @@ impl Default for TaskSpec {
 }
 
 /// The fields that a quorum decides.
-pub const DECIDED: [&str; 8] =
-    ["state", "worker", "attempt", "not_before_ms", "result", "error", "ended_under", "expired"];
+pub const DECIDED: [&str; 9] =
+    ["state", "worker", "attempt", "not_before_ms", "result", "error", "ended_under", ENDED_CLOCK, "expired"];
+/// The field for [`Task::pushed_clock`].
+pub const PUSHED_CLOCK: &str = "pushed_clock";
+/// The field for [`Task::ended_clock`].
+pub const ENDED_CLOCK: &str = "ended_clock";
 
 /// A task as one node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -93,6 +98,15 @@ pub struct Task {
     /// When the retention of a task with this id ended. Only a task that was created later is a new task.
     #[serde(skip)]
     pub expired: Option<u64>,
+    /// What the creator of the task had written and seen.
+    #[serde(skip)]
+    pub pushed_clock: SessionToken,
+    /// What the workers of the ended attempts had written and seen.
+    #[serde(skip)]
+    pub ended_clock: SessionToken,
+    /// True if the task has finished, but the answering node may lack writes of its worker.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub writes_may_be_missing: bool,
     /// True if somebody asked to cancel the task. Its worker must stop.
     pub cancel: bool,
     /// The state of the worker's lease, as the answering node knows it. Missing if no worker has the task.
@@ -113,6 +127,7 @@ impl Task {
         let text = |field: &str| get(field).and_then(Json::as_str);
         let number = |field: &str| get(field).and_then(Json::as_u64);
         let count = |field: &str| number(field).and_then(|n| u32::try_from(n).ok());
+        let clock = |field: &str| text(field).unwrap_or_default().parse().unwrap_or(SessionToken::INCOMPLETE);
         Self {
             id: id.to_owned(),
             state: text("state").and_then(|name| name.parse().ok()).unwrap_or(TaskState::Pending),
@@ -130,6 +145,9 @@ impl Task {
             error: text("error").map(str::to_owned),
             ended_under: number("ended_under"),
             expired,
+            pushed_clock: clock(PUSHED_CLOCK),
+            ended_clock: clock(ENDED_CLOCK),
+            writes_may_be_missing: false,
             cancel: fields.get("cancel").and_then(Json::as_bool).unwrap_or_default(),
             lease: None,
             stale,

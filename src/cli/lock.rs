@@ -4,6 +4,7 @@ use clap::Subcommand;
 use folkmoot_client::view::ClusterView;
 use folkmoot_contract::{Lock, LockRequest, Page};
 use folkmoot_core::clock::Millis;
+use folkmoot_fleet::leases::WRITES_MAY_BE_MISSING;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, each};
@@ -85,6 +86,7 @@ pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: 
         LockCommand::Acquire { name, holder, lease, wait, request } => {
             let request = LockRequest { holder: actor_name(holder), lease_ms: lease.0, wait_ms: wait.0, request };
             let grant = locks.acquire(&name, &request).await?;
+            warn_of_writes(grant.writes_may_be_missing, output);
             output.say(format!("{} holds {name} for {lease}, with this token", request.holder));
             output.either(&grant, || grant.token.to_string())
         }
@@ -111,6 +113,13 @@ pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: 
             output.say_if_stale(is_stale);
             Ok(())
         }
+    }
+}
+
+/// Tells the new holder of a lock or task if earlier writes may be missing.
+pub fn warn_of_writes(may_be_missing: bool, output: Output) {
+    if may_be_missing {
+        output.say(format!("warning: {WRITES_MAY_BE_MISSING}"));
     }
 }
 

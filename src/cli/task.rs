@@ -14,6 +14,7 @@ use folkmoot_fleet::tasks::{Retention, RetentionChange, Task, TaskSpec, TaskStat
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, brief, many};
 
+use crate::lock::warn_of_writes;
 use crate::shared_args::{ClaimArgs, HoldArgs, Id, KeyArg, RemoteArgs, describe_id};
 use crate::{input, job, shared_args};
 
@@ -158,6 +159,7 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
         TaskCommand::Claim { id, claim: ClaimArgs { worker, lease } } => {
             let request = TaskClaimRequest { worker, lease_ms: lease.0 };
             let claim = tasks.claim(&id, &request).await?;
+            warn_of_writes(claim.writes_may_be_missing, output);
             output.say(format!("{} has task {id} for {lease}, with this token", request.worker));
             output.either(&claim, || claim.token.to_string())
         }
@@ -314,6 +316,7 @@ pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output
                     return Err(Error::Nothing(reason));
                 }
             };
+            warn_of_writes(claim.writes_may_be_missing, output);
             output.either(&claim, || format!("{}\t{}\t{}", claim.task.id, claim.token, claim.task.payload))
         }
         QueueCommand::Work(args) => job::work(args, &client, output).await,

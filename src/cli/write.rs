@@ -35,7 +35,7 @@ pub struct WriteArgs {
     api: ApiArg,
 }
 
-/// Create or replace a document. Fields that are not given are removed.
+/// Write every field of a document, and remove the others.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -180,8 +180,12 @@ async fn edit(write: WriteArgs, edits: Vec<Edit>, upsert: bool, output: Output) 
 
 impl WriteArgs {
     fn open(self) -> Result<(Client, Address, WriteOptions), Error> {
-        let request =
-            RequestOptions { clock: self.clock, if_match: self.if_match, idempotency_key: self.key.idempotency_key };
+        let request = RequestOptions {
+            clock: self.clock,
+            if_match: self.if_match,
+            create_only: false,
+            idempotency_key: self.key.idempotency_key,
+        };
         let options = WriteOptions { durability: self.durability, request, ..WriteOptions::default() };
         Ok((self.api.client()?, self.address, options))
     }

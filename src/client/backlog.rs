@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use tokio::sync::oneshot;
 
@@ -28,6 +28,11 @@ pub(super) struct Backlog {
 impl Backlog {
     pub(super) fn len(&self) -> usize {
         self.writes.len()
+    }
+
+    /// The present writes. Each is dropped when it has its result.
+    pub(super) fn requests(&self) -> Vec<Weak<Request>> {
+        self.writes.values().map(|(request, _)| Arc::downgrade(request)).collect()
     }
 
     pub(super) fn has_sent(&self) -> bool {

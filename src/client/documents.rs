@@ -59,7 +59,7 @@ impl DocumentClient<'_> {
         Pages::new(collection, prefix)
     }
 
-    /// Creates or replaces a document.
+    /// Writes every field of a document, and removes the others. To change some fields, use a patch.
     pub async fn put(
         self,
         address: &Address,

@@ -1,13 +1,15 @@
 //! Sends requests about leases. It moves to the next node if a node hangs or reaches no quorum.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use folkmoot_contract::WAIT_MS_MAX;
+use folkmoot_contract::base::session::SessionToken;
 use folkmoot_contract::boot_clock::boot_time;
 
-use super::{Client, Error};
+use super::retry::{locked, merged};
+use super::{Client, Error, Session};
 
 /// The time limit of one decision. A node waits 5 s for the voters, and then answers with an error.
 pub const DECISION_TIME: Duration = Duration::from_secs(6);
@@ -16,6 +18,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(400);
 /// The pause before each check of a node whose answer is overdue, and the time limit of that check.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
 const PROBE_TIME: Duration = Duration::from_millis(1_750);
+/// A holder waits this long for its queued writes before it gives up a lease without them.
+const FLUSH_TIME: Duration = Duration::from_secs(5);
 
 /// The nodes of a client. Use it only for requests that are safe to repeat at another node.
 #[derive(Debug, Clone)]
@@ -23,16 +27,85 @@ pub struct Failover {
     /// One client for each node. There is at least one.
     clients: Arc<[Client]>,
     current: Arc<AtomicUsize>,
+    /// The number of moves to another node.
+    moves: Arc<AtomicU64>,
+    session: Option<Session>,
+    turn: Option<Arc<Turn>>,
+}
+
+/// The time from a grant to its release.
+#[derive(Debug)]
+struct Turn {
+    /// The result of [`Failover::gaps`] at the grant.
+    gaps: u64,
+    /// True if the next holder must be told that writes may be missing.
+    warns: AtomicBool,
+}
+
+impl Session {
+    /// Like [`Client::failover`], for a holder that reads and writes through this session. The session then sees the
+    /// writes of earlier holders at any node, and sends its queued writes before a release.
+    pub fn failover(&self) -> Failover {
+        Failover::new(self.nodes.clients.clone(), Some(self.clone()))
+    }
 }
 
 impl Client {
     /// The nodes of this client, for requests about leases.
     pub fn failover(&self) -> Failover {
-        Failover { clients: self.for_each_node().into(), current: Arc::default() }
+        Failover::new(self.for_each_node(), None)
     }
 }
 
 impl Failover {
+    fn new(clients: Vec<Client>, session: Option<Session>) -> Self {
+        // A release goes to the node that has the session's writes.
+        let current = session.as_ref().map(|session| session.nodes.current.clone()).unwrap_or_default();
+        Self { clients: clients.into(), current, moves: Arc::default(), session, turn: None }
+    }
+
+    /// Call this with the `clock` of a new grant. Renew and release through the result, which passes your writes to
+    /// the next holder.
+    #[must_use]
+    pub fn with_grant(&self, clock: &str) -> Self {
+        if let Some(session) = &self.session {
+            locked(&session.nodes.session_clock).advance(None, Some(clock));
+        }
+        Self { turn: Some(Arc::new(Turn { gaps: self.gaps(), warns: false.into() })), ..self.clone() }
+    }
+
+    /// Rises whenever a release may no longer cover all writes. Without a session, it covers those at its own node.
+    fn gaps(&self) -> u64 {
+        let of_session = |session: &Session| locked(&session.nodes.session_clock).gaps;
+        self.session.as_ref().map_or_else(|| self.moves.load(Ordering::Relaxed), of_session)
+    }
+
+    pub(super) fn warn_next_holder(&self, warns: bool) {
+        self.turn.iter().for_each(|turn| turn.warns.store(warns, Ordering::Relaxed));
+    }
+
+    pub(super) async fn flush(&self) {
+        if let Some(session) = &self.session {
+            session.flush().await;
+        }
+    }
+
+    pub(super) async fn flush_or_warn(&self) {
+        if tokio::time::timeout(FLUSH_TIME, self.flush()).await.is_err() {
+            self.warn_next_holder(true);
+        }
+    }
+
+    /// The clock that a holder sends.
+    fn clock(&self) -> Option<String> {
+        let turn = self.turn.as_ref()?;
+        let clock = self.session.as_ref().and_then(|session| session.nodes.clock());
+        match turn.warns.load(Ordering::Relaxed) || turn.gaps != self.gaps() {
+            true => Some(merged(&clock.unwrap_or_default(), &SessionToken::INCOMPLETE.to_string())),
+            false => clock,
+        }
+    }
+
     /// True if a request can move to another node.
     pub fn has_several_nodes(&self) -> bool {
         self.clients.len() > 1
@@ -45,12 +118,13 @@ impl Failover {
     {
         let node = self.current.load(Ordering::Relaxed);
         let client = &self.clients[node];
-        let answer = tokio::time::timeout(limit, ask(client.clone())).await.unwrap_or_else(|_| {
+        let answer = tokio::time::timeout(limit, ask(client.with_clock(self.clock()))).await.unwrap_or_else(|_| {
             let cause = format!("nothing came within {} ms", limit.as_millis());
             Err(Error::NoAnswer { api: client.api().to_owned(), cause, is_write: true })
         });
         if answer.as_ref().is_err_and(Error::is_temporary) {
             let next = (node + 1) % self.clients.len();
+            self.moves.fetch_add(u64::from(next != node), Ordering::Relaxed);
             let _ = self.current.compare_exchange(node, next, Ordering::Relaxed, Ordering::Relaxed);
         }
         answer

@@ -42,7 +42,7 @@ pub struct Holding<'n> {
 impl<'n> Holding<'n> {
     /// `asked` is the [`boot_time`] just before the request that got the token.
     pub fn new(nodes: &'n Failover, kind: Leased, name: &str, token: u64, asked: Duration, lease: Duration) -> Self {
-        let grant = Grant { name: name.to_owned(), holder: String::new(), token, expires: asked + lease };
+        let grant = Grant::new(name, "", token, asked + lease);
         Self { nodes, kind, grant, lease, is_cancelled: watch::Sender::new(false), failover: watch::Sender::default() }
     }
 

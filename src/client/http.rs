@@ -38,6 +38,8 @@ pub struct Client {
     connection: Connection,
     idempotency_key: Option<IdempotencyKey>,
     wait_id: Option<String>,
+    /// The clock for requests whose options have none.
+    clock: Option<String>,
     pub(super) rate_wait: Duration,
     /// The first warning of a node.
     warning: Arc<OnceLock<String>>,
@@ -102,6 +104,8 @@ pub struct RequestOptions {
     pub clock: Option<String>,
     /// The node applies the write only if the document still has this ETag.
     pub if_match: Option<String>,
+    /// If true, the node applies the write only if the document does not exist.
+    pub create_only: bool,
     /// With a key, you can safely repeat a write: the node applies it once.
     pub idempotency_key: Option<IdempotencyKey>,
 }
@@ -142,11 +146,24 @@ impl Client {
         Self { wait_id: Some(id.to_owned()), ..self.clone() }
     }
 
+    /// Returns a client for the requests of a holder whose writes `clock` covers.
+    pub(super) fn with_clock(&self, clock: Option<String>) -> Self {
+        Self { clock, ..self.clone() }
+    }
+
     /// A client of the nodes of `target`. It connects at its first request.
     pub fn of(target: &Target) -> Result<Self, Error> {
         let (connection, warning) = (Connection::new(target)?, Arc::default());
         let rate_wait = Duration::ZERO;
-        Ok(Self { connection, idempotency_key: None, wait_id: None, rate_wait, warning, on_warning: |_| () })
+        Ok(Self {
+            connection,
+            idempotency_key: None,
+            wait_id: None,
+            clock: None,
+            rate_wait,
+            warning,
+            on_warning: |_| (),
+        })
     }
 
     /// One client for each address. Such a client sends each request once, and only to its node.
@@ -267,7 +284,7 @@ impl Client {
         if self.connection.is_remote() {
             request = request.header("accept-encoding", "gzip");
         }
-        if let Some(clock) = &options.clock {
+        if let Some(clock) = options.clock.as_ref().or(self.clock.as_ref()) {
             request = request.header("folkmoot-clock", clock);
         }
         if let Some(number) = number {
@@ -278,6 +295,9 @@ impl Client {
         }
         if let Some(tag) = &options.if_match {
             request = request.header("if-match", tag);
+        }
+        if options.create_only {
+            request = request.header("if-none-match", "*");
         }
         if let Some(key) = options.idempotency_key.as_ref().or(self.idempotency_key.as_ref()) {
             request = request.header("idempotency-key", key.as_str());

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use folkmoot_contract::base::keeper::Lost;
+use folkmoot_contract::base::lock::WRITES_MAY_BE_MISSING;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{LockGrant, LockRequest, ProblemKind};
 use serde_json::json;
@@ -50,14 +51,15 @@ pub enum LockRunError {
 }
 
 impl Failover {
-    /// Acquires a lock, calls `work` with the fencing token, and releases the lock. It renews the lease meanwhile.
+    /// Acquires a lock, calls `work` with the grant, and releases the lock. It renews the lease meanwhile.
+    /// `work` sees what the earlier holders wrote, unless the grant has `writes_may_be_missing`.
     ///
     /// If you drop the future, a task in the background withdraws the request, or releases the lock.
     pub async fn lock<F: Future>(
         &self,
         name: &str,
         options: &LockOptions,
-        work: impl FnOnce(u64) -> F,
+        work: impl FnOnce(LockGrant) -> F,
     ) -> Result<F::Output, LockRunError> {
         let (mut held, own) =
             (HELD.try_with(Vec::clone).unwrap_or_default(), (self.first_address().into(), name.into()));
@@ -66,18 +68,30 @@ impl Failover {
         }
         held.push(own);
         let acquiring = detached(|caller| self.clone().acquire(name.to_owned(), options.clone(), caller));
-        let (token, asked, release) = acquiring.await?;
-        let mut holding = Holding::new(self, Leased::Lock, name, token, asked, options.lease);
+        let (nodes, grant, asked, release) = acquiring.await?;
+        let mut holding = Holding::new(&nodes, Leased::Lock, name, grant.token, asked, options.lease);
+        let start = || {
+            nodes.warn_next_holder(false);
+            if grant.writes_may_be_missing {
+                tracing::warn!(lock = name, "{WRITES_MAY_BE_MISSING}");
+            }
+            work(grant)
+        };
         let result = match holding.refresh().await {
-            Ok(()) => holding.guard(|| HELD.scope(held, work(token))).await.map_err(LockRunError::Lost),
+            Ok(()) => holding.guard(|| HELD.scope(held, start())).await.map_err(LockRunError::Lost),
             Err(error) => Err(error.into()),
         };
         release.run().await;
         result
     }
 
-    /// Returns the token, the time just before its request, and the release.
-    async fn acquire(self, name: String, options: LockOptions, caller: Caller) -> Result<(u64, Duration, Undo), Error> {
+    /// Returns the nodes of the holder, the grant, the time just before its request, and the release.
+    async fn acquire(
+        self,
+        name: String,
+        options: LockOptions,
+        caller: Caller,
+    ) -> Result<(Self, LockGrant, Duration, Undo), Error> {
         let (path, end) = (format!("/v1/locks/{}", segment(&name)?), boot_time().saturating_add(options.wait));
         // With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
         let (holder, request) = (options.holder, Some(format!("{:032x}", rand::random::<u128>())));
@@ -91,7 +105,13 @@ impl Failover {
             };
             let answer = self.waiting(end, ask).await;
             match answer {
-                Ok(LockGrant { token, .. }) => return Ok((token, asked, Undo::of(self.release(name, token)))),
+                Ok(grant) => {
+                    let nodes = self.with_grant(&grant.clock);
+                    // If the work never starts, the warning is for the next holder.
+                    nodes.warn_next_holder(grant.writes_may_be_missing);
+                    let release = Undo::of(nodes.clone().release(name, grant.token));
+                    return Ok((nodes, grant, asked, release));
+                }
                 Err(error) if caller.has_left() || boot_time() >= end => return Err(error),
                 Err(error) if error.is_temporary() => self.pause().await,
                 Err(error) if error.kind() == Some(ProblemKind::Held) => {}
@@ -101,6 +121,7 @@ impl Failover {
     }
 
     async fn release(self, name: String, token: u64) -> Result<(), Error> {
+        self.flush_or_warn().await;
         let name = name.as_str();
         let release = |client: Client| async move { client.locks().release(name, token).await };
         match self.until(boot_time() + DECISION_TIME, DECISION_TIME, release).await {

@@ -1,7 +1,7 @@
 //! Sends the requests of a session to its nodes, and moves to the next node after a failure.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::http::is_read;
 use super::retry::{Retry, SessionClock, locked};
-use super::{Answer, Body, Client, Error, RequestOptions, SessionError, SessionOptions};
+use super::{Answer, Body, Client, Error, ProblemKind, RequestOptions, SessionError, SessionOptions};
 
 /// After this time without an answer, the session checks that the node still runs.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -30,6 +30,11 @@ impl Request {
     pub(super) fn get(path: String) -> Self {
         Self { method: Method::GET, path, body: None, options: RequestOptions::default() }
     }
+
+    /// True for a write of quorum fields. The voters do not recognise its repeat.
+    pub(super) fn is_decision(&self) -> bool {
+        self.path.split(['?', '&']).any(|parameter| parameter == "durability=quorum")
+    }
 }
 
 #[derive(Debug)]
@@ -40,7 +45,7 @@ pub(super) struct Nodes {
     /// The clock of the session's writes.
     pub session_clock: Mutex<SessionClock>,
     pub is_closed: watch::Sender<bool>,
-    current: AtomicUsize,
+    pub current: Arc<AtomicUsize>,
     /// For each node, the end of its last check, and whether it hung. All waiting requests share one check.
     checks: Vec<tokio::sync::Mutex<Option<(Instant, bool)>>>,
 }
@@ -49,7 +54,7 @@ impl Nodes {
     pub(super) fn new(clients: Vec<Client>, options: SessionOptions) -> Self {
         let is_closed = watch::Sender::new(false);
         let checks = clients.iter().map(|_| tokio::sync::Mutex::default()).collect();
-        Self { clients, options, checks, session_clock: Mutex::default(), is_closed, current: AtomicUsize::new(0) }
+        Self { clients, options, checks, session_clock: Mutex::default(), is_closed, current: Arc::default() }
     }
 
     pub(super) fn current(&self) -> usize {
@@ -120,7 +125,10 @@ impl Nodes {
             }
             let is_any_behind = failures.iter().any(SessionError::is_behind);
             if !(is_any_behind && locked(&self.session_clock).forgets_clock(self.options.failover_wait)) {
-                let telling = failures.iter().position(SessionError::is_lasting).unwrap_or(failures.len() - 1);
+                let no_quorum = failures.iter().position(|error| error.kind() == Some(ProblemKind::NoQuorum));
+                let telling = no_quorum
+                    .or_else(|| failures.iter().position(SessionError::is_lasting))
+                    .unwrap_or(failures.len() - 1);
                 return Err(failures.swap_remove(telling));
             }
             failures.clear();
@@ -156,7 +164,6 @@ impl Nodes {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::atomic::AtomicBool;
 
     use axum::Router;

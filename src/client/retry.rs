@@ -3,6 +3,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::base::session::SessionToken;
+
 use super::{SessionError, SessionOptions};
 
 /// One operation warns at most this often.
@@ -90,11 +92,20 @@ impl Retry {
 pub(super) struct SessionClock {
     pub clock: Option<String>,
     behind_since: Option<Instant>,
+    /// Counts the times that the clock has failed to cover a write: it was forgotten, or an outcome was unknown.
+    pub gaps: u64,
 }
 
 impl SessionClock {
     pub(super) fn succeeded(&mut self, clock: Option<String>) {
-        *self = Self { clock: clock.or(self.clock.take()), behind_since: None };
+        *self = Self { clock: clock.or(self.clock.take()), behind_since: None, gaps: self.gaps };
+    }
+
+    /// Adds the clock of an answer. It covers the clock `sent`, but not what other answers have added meanwhile.
+    pub(super) fn advance(&mut self, sent: Option<&str>, answered: Option<&str>) {
+        let Some(answered) = answered.filter(|clock| !clock.is_empty()) else { return };
+        let added = self.clock.as_deref().filter(|clock| Some(*clock) != sent);
+        self.clock = Some(added.map_or_else(|| answered.to_owned(), |clock| merged(clock, answered)));
     }
 
     /// Forgets the clock if the nodes stay behind. The only node that has this data may be lost forever.
@@ -106,9 +117,16 @@ impl SessionClock {
             return false;
         }
         tracing::warn!("no reachable node has the latest data of this client: continuing with older data");
-        *self = Self::default();
+        *self = Self { gaps: self.gaps + 1, ..Self::default() };
         true
     }
+}
+
+/// A clock that covers both.
+pub(super) fn merged(earlier: &str, later: &str) -> String {
+    let [mut clock, later] = [earlier, later].map(|text| text.parse().unwrap_or(SessionToken::INCOMPLETE));
+    clock.merge(&later);
+    clock.to_string()
 }
 
 /// Ignores poisoning: each change of the value is a single step.

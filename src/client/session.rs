@@ -22,6 +22,9 @@ use super::{
     Answer, Backoff, Body, Change, Client, Pending, Priority, RequestOptions, SessionError, Subscription, WriteOptions,
 };
 
+/// An update fails if other writers get in its way this many times.
+const UPDATE_ATTEMPTS: u32 = 100;
+
 /// The limits and timeouts of a [`Session`].
 #[derive(Debug, Clone, Copy)]
 pub struct SessionOptions {
@@ -49,7 +52,7 @@ impl Default for SessionOptions {
 /// saved the write. Clones share the queue.
 #[derive(Debug, Clone)]
 pub struct Session {
-    nodes: Arc<Nodes>,
+    pub(super) nodes: Arc<Nodes>,
     writes: Writes,
     results: Results,
     pub(super) priority: Priority,
@@ -76,7 +79,16 @@ impl Session {
 
     /// Reads a document with its ETag. Returns `None` if it does not exist.
     pub async fn get(&self, address: &Address) -> Result<Option<Document>, SessionError> {
-        match self.nodes.ask(&Request::get(path(address))).await {
+        self.read(path(address)).await
+    }
+
+    /// Like [`Session::get`], but first asks the voters for the newest values of the quorum fields.
+    pub async fn get_decided(&self, address: &Address) -> Result<Option<Document>, SessionError> {
+        self.read(path(address) + "?consistency=quorum").await
+    }
+
+    async fn read(&self, path: String) -> Result<Option<Document>, SessionError> {
+        match self.nodes.ask(&Request::get(path)).await {
             Ok(answer) => Ok(Some(Document { etag: answer.etag.clone(), ..parse(&answer)? })),
             Err(error) if error.kind() == Some(ProblemKind::NotFound) => Ok(None),
             Err(error) => Err(error),
@@ -107,7 +119,43 @@ impl Session {
         parse(&self.request(Method::POST, &path, Some(Body::json(json!(query)))).await?)
     }
 
-    /// Creates or replaces a document.
+    /// Creates a document. It is refused with `precondition-failed` if the node has the document already.
+    pub fn create(
+        &self,
+        address: &Address,
+        fields: Map<String, Value>,
+        options: &WriteOptions,
+    ) -> Result<Pending<Receipt>, SessionError> {
+        let request = RequestOptions { create_only: true, ..options.request.clone() };
+        self.put(address, fields, &WriteOptions { request, ..options.clone() })
+    }
+
+    /// Reads a document, lets `change` edit its fields, and writes only the differences. If the document has changed at
+    /// that node meanwhile, `change` runs again. Returns the new fields.
+    pub async fn update(
+        &self,
+        address: &Address,
+        mut change: impl FnMut(&mut Map<String, Value>),
+        options: &WriteOptions,
+    ) -> Result<Map<String, Value>, SessionError> {
+        self.flush().await;
+        let (mut options, mut attempt) = (WriteOptions { diff: true, ..options.clone() }, 1);
+        loop {
+            let answer = self.nodes.ask(&Request::get(path(address))).await?;
+            let mut fields = parse::<Document>(&answer)?.fields;
+            change(&mut fields);
+            options.request.if_match = answer.etag;
+            match self.put(address, fields.clone(), &options)?.await {
+                Err(error) if error.kind() == Some(ProblemKind::PreconditionFailed) && attempt < UPDATE_ATTEMPTS => {}
+                written => return written.map(|_| fields),
+            }
+            let pause_ms = rand::random_range(0..=1_u64 << attempt.min(8));
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            attempt += 1;
+        }
+    }
+
+    /// Writes every field of a document, and removes the others. To change some fields, use [`Session::update`].
     pub fn put(
         &self,
         address: &Address,
@@ -128,6 +176,9 @@ impl Session {
     }
 
     /// Applies a merge patch, a JSON Patch or a list of operations to a document.
+    ///
+    /// With the durability `quorum`, it changes quorum fields, and a `test` in a JSON Patch makes it a compare-and-set.
+    /// Such a patch is never repeated, and does not wait for the end of a partition.
     pub fn patch(
         &self,
         address: &Address,

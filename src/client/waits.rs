@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::base::session::SessionToken;
 use folkmoot_contract::{
     CacheAnswer, CacheLease, CacheLookup, LockGrant, LockRequest, QueueClaim, QueueClaimRequest, TaskClaim,
     TaskClaimRequest, TaskGivenBack,
@@ -140,6 +141,7 @@ impl LockClient<'_> {
             return self.0.call(Method::POST, &path, request).await;
         }
         let release = |client: Client, grant: &LockGrant| {
+            let client = client.with_clock(grant.writes_may_be_missing.then(|| SessionToken::INCOMPLETE.to_string()));
             let (name, token) = (grant.name.clone(), grant.token);
             Undo::of(async move { client.locks().release(&name, token).await })
         };

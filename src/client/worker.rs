@@ -3,9 +3,10 @@
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use folkmoot_contract::base::lock::WRITES_MAY_BE_MISSING;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{QueueClaim, QueueClaimRequest, TaskClaim, TaskFailure, TaskGivenBack, TaskResult};
-use futures_util::FutureExt;
+use futures_util::{FutureExt, TryFutureExt};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
@@ -82,12 +83,18 @@ impl Failover {
             let asked = boot_time();
             let Some(claim) = self.next_task(queue, options, &mut has_warned).await? else { continue };
             let (id, token) = (claim.task.id.clone(), claim.token);
-            let report = |report| Undo::of(self.clone().report(id.clone(), token, report));
+            let nodes = &self.with_grant(&claim.clock);
+            if claim.writes_may_be_missing {
+                tracing::warn!(task = id, "{WRITES_MAY_BE_MISSING}");
+            }
+            // A task that is done never runs again, so its writes must arrive first.
+            let work = || handler(claim).and_then(|result| nodes.flush().map(|()| Ok(result)));
+            let report = |report| Undo::of(nodes.clone().report(id.clone(), token, report));
             let give_back = report(Report::GivenBack { cancelled: false });
-            let holding = Holding::new(self, Leased::Task, &id, token, asked, options.lease);
+            let holding = Holding::new(nodes, Leased::Task, &id, token, asked, options.lease);
             let mut outcome = tokio::select! {
                 biased;
-                outcome = attempt(holding, || handler(claim)) => outcome,
+                outcome = attempt(holding, work) => outcome,
                 () = stop.clone().then(|()| sleep(FINISH_TIME)) => Report::GivenBack { cancelled: false },
             };
             if matches!(outcome, Report::Failed(AttemptFailed { retry: true, .. }))
@@ -133,6 +140,7 @@ impl Failover {
 
     /// A node accepts a report until another worker has the task, so also after the end of the lease.
     async fn report(self, id: String, token: u64, mut report: Report) -> Result<(), Error> {
+        self.flush_or_warn().await;
         loop {
             let answer = self.each(DECISION_TIME, |client| send(client, &id, token, report.clone())).await;
             match answer {

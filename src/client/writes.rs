@@ -71,8 +71,10 @@ impl Writes {
         self.backlog.borrow().len()
     }
 
+    /// Does not wait for writes that are queued later.
     pub(super) async fn flush(&self) {
-        let _ = self.backlog.subscribe().wait_for(|backlog| backlog.len() == 0).await;
+        let queued = self.backlog.borrow().requests();
+        let _ = self.backlog.subscribe().wait_for(|_| queued.iter().rev().all(|it| it.strong_count() == 0)).await;
     }
 }
 
@@ -90,13 +92,15 @@ impl Sender {
         while woken.recv().await.is_some() {
             while self.backlog.borrow().len() > 0 {
                 let outcome = self.deliver_unless_closed().await;
+                locked(&self.nodes.session_clock).gaps +=
+                    u64::from(matches!(outcome, Err(SessionError::OutcomeUnknown(_))));
                 self.backlog.send_modify(|backlog| backlog.finish(outcome));
             }
         }
     }
 
     async fn deliver_unless_closed(&mut self) -> WriteResult {
-        let nodes = self.nodes.clone();
+        let (nodes, sent) = (self.nodes.clone(), self.nodes.clock());
         let outcome = tokio::select! {
             biased;
             () = nodes.closed() => None,
@@ -106,7 +110,9 @@ impl Sender {
             true => SessionError::OutcomeUnknown("the session was closed".to_owned()),
             false => SessionError::Unavailable("the session was closed before it sent this write".to_owned()),
         })??;
-        locked(&nodes.session_clock).succeeded(answer.clock.clone());
+        let mut clock = locked(&nodes.session_clock);
+        clock.advance(sent.as_deref(), answer.clock.as_deref());
+        clock.succeeded(None);
         Ok(answer)
     }
 
@@ -115,6 +121,8 @@ impl Sender {
         let (mut node, mut retry, mut renewals) = (self.nodes.current(), self.nodes.retry(), 0);
         loop {
             let error = match self.send_next(node).await {
+                // A partition can last long, and the later writes need no quorum.
+                Err(error) if error.kind() == Some(ProblemKind::NoQuorum) => return Err(error),
                 Err(error) if error.is_stale_ticket() => error,
                 Err(error) if error.is_temporary() && !matches!(error, SessionError::OutcomeUnknown(_)) => error,
                 outcome => return outcome,
@@ -141,6 +149,9 @@ impl Sender {
         let mut next = None;
         self.backlog.send_modify(|backlog| next = backlog.send_next());
         let request = next.expect("only this task can empty the backlog");
+        if request.is_decision() {
+            return self.nodes.ask(&request).await;
+        }
         self.number += 1;
         let number =
             format!("{}:{}:{:x}", self.ticket.as_deref().unwrap_or_default(), self.number, rand::random::<u64>());
@@ -176,7 +187,7 @@ impl Sender {
 /// If the runtime stops, nobody may wait for a result any longer.
 impl Drop for Sender {
     fn drop(&mut self) {
-        self.backlog.send_replace(Backlog::default());
+        self.backlog.send_modify(|backlog| *backlog = Backlog::default());
     }
 }
 

@@ -155,7 +155,7 @@ pub struct BatchWrite<O = Op> {
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
 pub enum Verb {
-    /// Creates or replaces a document.
+    /// Writes every field of a document, and removes the others. To change some fields, use a patch.
     #[default]
     Put,
     /// Changes some fields of a document.

@@ -35,6 +35,12 @@ pub struct LockGrant {
     pub name: String,
     /// The remaining time of the lease. The node starts to count before it sends the request to the voters.
     pub expires_in_ms: u64,
+    /// Covers the writes that came with the grant. Merge it into your session's clock before you read at another node.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub clock: String,
+    /// True if this node may lack writes of earlier holders, for example after an expiry. Never set in a renewal.
+    #[serde(default)]
+    pub writes_may_be_missing: bool,
 }
 
 /// The answer to releasing a lock.

@@ -33,6 +33,12 @@ pub struct TaskClaim {
     pub token: u64,
     /// The milliseconds until the lease ends, unless it is renewed.
     pub expires_in_ms: u64,
+    /// Covers the writes that came with the grant. Merge it into your session's clock before you read at another node.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub clock: String,
+    /// True if this node may lack writes of the task's creator or of earlier attempts, for example after an expiry.
+    #[serde(default)]
+    pub writes_may_be_missing: bool,
 }
 
 /// The renewed lease of a task.

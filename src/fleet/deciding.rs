@@ -122,10 +122,8 @@ pub async fn decide_ahead<H: Host>(
     match outcome {
         FieldsOutcome::Done => {
             let grant = decision.take.as_ref().map(|take| Grant {
-                name: address.as_str().to_owned(),
-                holder: take.holder.clone(),
-                token: now,
-                expires: asked + take.lease,
+                clock: guard.lock.handover.writes.clone(),
+                ..Grant::new(address.as_str(), &take.holder, now, asked + take.lease)
             });
             Ok(Decided { version: guard.fields.version, fields: fields_of(&guard.fields), grant })
         }

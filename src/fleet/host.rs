@@ -16,6 +16,7 @@ use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{QuorumRequest, QuorumResult};
+use folkmoot_core::engine::session::SessionToken;
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
 
@@ -78,6 +79,11 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
                 return names;
             }
         }
+    }
+
+    /// The session of the client for which the workflow runs, if the client has one.
+    fn session(&self) -> Option<&SessionToken> {
+        None
     }
 
     /// Asks the voters about a lock, or about the decided fields of a document, and waits for the outcome.

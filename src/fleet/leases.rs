@@ -4,14 +4,15 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 pub use folkmoot_base::keeper::{LeaseKeeper, Lost, NotRenewed, Renewer};
-pub use folkmoot_base::lock::{Grant, LockError, not_held};
+pub use folkmoot_base::lock::{Grant, LockError, WRITES_MAY_BE_MISSING, not_held};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::decision::check_lock;
 use folkmoot_core::engine::paxos::lock::{Expired, LockChange, LockVerdict};
-use folkmoot_core::engine::paxos::{LeaseState, Lock, QuorumError, QuorumReply, QuorumRequest};
+use folkmoot_core::engine::paxos::{LeaseState, Lock, QuorumError, QuorumReply};
 use serde::{Deserialize, Serialize};
 
+use super::handover;
 use super::host::Host;
 
 /// The first voter acts on an expired lease at once. Each further voter waits this much longer than the one before.
@@ -34,7 +35,7 @@ pub fn held(lock: &Lock) -> LockError {
 
 /// Proposes a change of a lock, and waits for the decision.
 pub async fn ask_lock<H: Host>(host: &H, name: &str, change: LockChange) -> Result<LockVerdict, QuorumError> {
-    match host.ask(name, QuorumRequest::Lock(change)).await? {
+    match host.ask(name, handover::request(host, name, change)).await? {
         QuorumReply::Lock(verdict) => Ok(verdict),
         _ => Err(QuorumError::Unknown),
     }
@@ -101,7 +102,7 @@ pub async fn renew<H: Host>(host: &H, name: &str, token: u64) -> Result<Grant<H:
     };
     let Some(held) = lock.held else { return Err(LockError::NotHolder { token, now: lock.token }) };
     let expires = asked + Duration::from_millis(held.lease_ms);
-    Ok(Grant { name: name.to_owned(), holder: held.holder, token, expires })
+    Ok(Grant::new(name, &held.holder, token, expires))
 }
 
 /// Renews a lease through the voters that this host reaches.

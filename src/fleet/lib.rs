@@ -12,6 +12,7 @@ pub mod cache;
 pub mod capacity;
 pub mod deciding;
 pub mod disaster;
+pub mod handover;
 pub mod host;
 pub mod knowledge;
 pub mod leases;

@@ -40,7 +40,7 @@ use crate::{
 #[derive(Clone)]
 pub struct Node {
     parts: Arc<Parts>,
-    /// Set in the handle of one request that has an idempotency key. See [`with_key`].
+    /// Set in the handle of one request that has an idempotency key or a session. See [`with_key`].
     keyed: Option<DataNode>,
 }
 
@@ -421,6 +421,12 @@ pub fn with_number(
     request: &[&[u8]],
 ) -> Result<Node, AddressError> {
     Ok(with_request(node, KeyedRequest::numbered(scope, ticket, number, request)?))
+}
+
+/// Returns a handle for one request. Its locks and tasks hand over the writes of `session`, instead of all that the
+/// node has.
+pub fn with_session(node: &Node, session: SessionToken) -> Node {
+    Node { parts: node.parts.clone(), keyed: Some(node.data().with_session(session)) }
 }
 
 fn with_request(node: &Node, request: KeyedRequest) -> Node {

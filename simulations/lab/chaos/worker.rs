@@ -145,7 +145,7 @@ impl Claim {
             asked = Instant::now();
             self.renew_from(token, asked).await?;
         }
-        let grant = Grant { name: String::new(), holder: String::new(), token, expires: asked + self.lease() };
+        let grant = Grant::new("", "", token, asked + self.lease());
         let mut keeper = LeaseKeeper::of(self.clone(), &grant, self.lease());
         while keeper.renewed().await.is_ok() {}
         self.tell(token).await

@@ -17,6 +17,7 @@
 //! | a past state is the join of the ops that are stamped up to its time | [`past`] |
 //! | the audit on a disk matches its signed heads | [`audit`] |
 //! | one holder for each token, one set of voters for each version, one value for each ballot | [`locks`] |
+//! | the holder of a lock has the writes of the earlier holders, or is told that it may not | [`handover`] |
 //! | the decisions of a quorum form one history, and nodes read only decided values | [`decisions`] |
 //! | only one host runs a VM: the one that a quorum chose | [`vms`] |
 //! | only a quorum evicts members | [`evictions`] |
@@ -55,6 +56,7 @@ pub mod durability;
 pub mod evictions;
 pub mod expiry;
 pub mod fence;
+pub mod handover;
 pub mod indexes;
 pub mod instances;
 pub mod laws;

@@ -86,7 +86,7 @@ impl Session {
     pub fn wrote(&mut self, dot: GlobalDot, replica: &Replica, shadow: &Shadow) -> Verdict {
         self.written.retain(|earlier| earlier.0 != dot.0);
         self.written.insert(0, dot);
-        self.answered(replica, shadow, |_| SessionToken::of_write(&replica.id(), dot.1))
+        self.answered(replica, shadow, |_| SessionToken::of_write(replica.id().key(), dot.1))
     }
 
     /// Advances the token as the API does, and passes it through its text form.
@@ -100,8 +100,7 @@ impl Session {
             let stayed = |node: &NodeId| self.members.as_ref().is_none_or(|members| members.contains(node));
             self.members = Some(replica.members().present().filter(stayed).collect());
         }
-        let (len, limit) =
-            (self.token.dots(replica.state().replica_table()).count(), replica.config().limits.token_replicas);
+        let (len, limit) = (self.token.entries.len(), replica.config().limits.token_replicas);
         let dropped = self.token.dropped();
         let is_needless =
             (dropped != before && len < limit) || (dropped == Some(Dropped::Writes) && self.written.len() <= limit);

@@ -28,8 +28,9 @@ pub const TASK: &str = "FOLKMOOT_TASK";
 pub const ATTEMPT: &str = "FOLKMOOT_ATTEMPT";
 pub const VM: &str = "FOLKMOOT_VM";
 pub const WORKER: &str = "FOLKMOOT_WORKER";
+const WRITES_MISSING: &str = "FOLKMOOT_WRITES_MAY_BE_MISSING";
 /// All variables that a command can get.
-pub const VARIABLES: [&str; 8] = [FENCING_TOKEN, LOCK, PERIOD, QUEUE, TASK, ATTEMPT, VM, WORKER];
+pub const VARIABLES: [&str; 9] = [FENCING_TOKEN, LOCK, PERIOD, QUEUE, TASK, ATTEMPT, VM, WORKER, WRITES_MISSING];
 
 /// The holder tries this long to report the end of a command. It is enough for the restart of a node.
 pub const REPORT_TIME: Duration = Duration::from_secs(60);
@@ -40,6 +41,12 @@ const GRACE_PART: u32 = 10;
 const RENEW_PART: u32 = 6;
 /// The shortest lease. With it, the guard has 100 ms to kill the processes.
 const LEASE_MS_MIN: u64 = 1_000;
+
+/// The variable that tells a command whether earlier writes may be missing. It is always set, because a command may
+/// have inherited it from an outer lock.
+pub fn writes_variable(may_be_missing: bool) -> (&'static str, String) {
+    (WRITES_MISSING, if may_be_missing { "1" } else { "" }.to_owned())
+}
 
 /// A command to run.
 #[derive(Debug)]

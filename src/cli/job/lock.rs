@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::Args;
 use folkmoot_client::{Client, DECISION_TIME, Failover, Holding, Leased};
-use folkmoot_contract::LockRequest;
 use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_contract::{LockGrant, LockRequest};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::runs::{RunState, parse_period};
 use folkmoot_terminal::children::processes::{has_terminal, is_in_foreground};
@@ -19,9 +19,10 @@ use folkmoot_terminal::signals::Relay;
 use futures::FutureExt;
 use rustix::process::Signal;
 
-use super::holder::{Job, JobOutcome, LOCK, PERIOD, cannot_start, parse_lease};
+use super::holder::{Job, JobOutcome, LOCK, PERIOD, cannot_start, parse_lease, writes_variable};
 use super::once::{Once, Start};
 use crate::config::host_name;
+use crate::lock::warn_of_writes;
 
 // The exit codes of `lock run` and `vm run`. They are high, because commands use the low codes, as with `timeout`.
 pub const HELD: u8 = 121;
@@ -34,6 +35,8 @@ pub const NOT_STARTED: u8 = 125;
 /// Acquires the lock, renews its lease while the command runs, and releases it. The command gets the fencing token in
 /// $FOLKMOOT_FENCING_TOKEN. If the lease cannot be renewed, all processes of the command get SIGTERM, and then SIGKILL.
 /// This happens before somebody else can get the lock, even if `folkmoot` itself is killed or paused.
+///
+/// At the same node, the command reads what the earlier holders wrote, unless $FOLKMOOT_WRITES_MAY_BE_MISSING is 1.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -85,7 +88,8 @@ pub async fn run(args: RunArgs, client: &Client, output: Output) -> Result<(), E
     let once = args.once.as_ref().map(|period| Once::new(&nodes, &args.name, period, &holder, args.again, output));
     let (once, signals) = (once.transpose()?, Relay::listen()?);
     let wait_until = boot_time() + Duration::from_millis(args.wait.0);
-    let mut runner = Runner { args: &args, nodes: &nodes, holder, once, wait_until, output };
+    let mut runner =
+        Runner { args: &args, nodes: &nodes, holder, once, wait_until, writes_may_be_missing: false, output };
     exit_with(runner.run(signals).await, output)
 }
 
@@ -108,6 +112,8 @@ struct Runner<'a> {
     holder: String,
     once: Option<Once<'a>>,
     wait_until: Duration,
+    /// True if any grant has said so.
+    writes_may_be_missing: bool,
     output: Output,
 }
 
@@ -115,15 +121,19 @@ impl<'a> Runner<'a> {
     /// Returns the exit code. After an error, the command has not started.
     async fn run(&mut self, mut signals: Relay) -> Result<u8, Error> {
         loop {
-            let mut holding = tokio::select! {
-                holding = self.acquire() => holding?,
+            let (grant, asked) = tokio::select! {
+                granted = self.acquire() => granted?,
                 signal = signals.end() => return Ok(code_of(signal)),
             };
+            let nodes = self.nodes.with_grant(&grant.clock);
+            warn_of_writes(grant.writes_may_be_missing, self.output);
+            self.writes_may_be_missing |= grant.writes_may_be_missing;
+            let mut holding = Holding::new(self.nodes, Leased::Lock, &grant.name, grant.token, asked, self.args.lease);
             let code = self.run_with(&mut holding, &mut signals).await;
             if let Some(once) = &mut self.once {
                 once.withdraw_unless_started().await;
             }
-            self.release(holding.token()).await;
+            self.release(&nodes, grant.token).await;
             let may_pass = match &code {
                 Ok(code) => code.is_none(),
                 Err(Error::Client(error)) => error.is_temporary() || error.status() == Some(409),
@@ -137,7 +147,8 @@ impl<'a> Runner<'a> {
         }
     }
 
-    async fn acquire(&self) -> Result<Holding<'a>, folkmoot_client::Error> {
+    /// Also returns the time just before the request.
+    async fn acquire(&self) -> Result<(LockGrant, Duration), folkmoot_client::Error> {
         let (nodes, name, lease) = (self.nodes, self.args.name.as_str(), self.args.lease);
         // All attempts with an unknown outcome have the same id, so that they get the same grant.
         let new_id = || format!("{:032x}", rand::random::<u128>());
@@ -147,8 +158,7 @@ impl<'a> Runner<'a> {
                 let request = LockRequest { holder: self.holder.clone(), lease_ms, wait_ms, request: Some(id.clone()) };
                 async move {
                     let asked = boot_time();
-                    let token = client.locks().acquire(name, &request).await?.token;
-                    Ok::<_, folkmoot_client::Error>(Holding::new(nodes, Leased::Lock, name, token, asked, lease))
+                    client.locks().acquire(name, &request).await.map(|grant| (grant, asked))
                 }
             };
             let answer = nodes.waiting(self.wait_until, acquire).await;
@@ -197,7 +207,7 @@ impl<'a> Runner<'a> {
     }
 
     async fn run_command(&self, holding: &Holding<'a>, signals: &mut Relay) -> Result<JobOutcome, Error> {
-        let mut variables = vec![(LOCK, self.args.name.clone())];
+        let mut variables = vec![(LOCK, self.args.name.clone()), writes_variable(self.writes_may_be_missing)];
         variables.extend(self.args.once.clone().map(|period| (PERIOD, period)));
         let stdin = std::io::stdin().as_fd().try_clone_to_owned().map_err(cannot_start)?;
         let (command, stdout, stderr) = (self.args.command.as_slice(), Stdio::inherit(), Stdio::inherit());
@@ -215,10 +225,10 @@ impl<'a> Runner<'a> {
     }
 
     /// If this fails, the lock becomes free at the end of its lease.
-    async fn release(&self, token: u64) {
+    async fn release(&self, nodes: &Failover, token: u64) {
         let name = self.args.name.as_str();
         let release = |client: Client| async move { client.locks().release(name, token).await };
-        let _ = self.nodes.each(DECISION_TIME, release).await;
+        let _ = nodes.each(DECISION_TIME, release).await;
     }
 }
 

@@ -19,9 +19,10 @@ use futures::future::{Either, join_all, select};
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
-use super::holder::{ATTEMPT, Job, JobOutcome, QUEUE, REPORT_TIME, TASK, cannot_start, parse_lease};
+use super::holder::{ATTEMPT, Job, JobOutcome, QUEUE, REPORT_TIME, TASK, cannot_start, parse_lease, writes_variable};
 use super::result::{Captured, payload_file};
 use crate::config::host_name;
+use crate::lock::warn_of_writes;
 use crate::task::line;
 
 /// Each job has a connection to the node, and a guard.
@@ -191,15 +192,16 @@ impl Worker {
                 .is_ok_and(|queue| queue.tasks.get(&TaskState::Pending).is_none_or(|pending| *pending == 0))
     }
 
-    async fn work_on(&self, TaskClaim { task, token, .. }: &TaskClaim, asked: Duration) -> Result<(), Error> {
-        let (id, token) = (task.id.as_str(), *token);
+    async fn work_on(&self, claim: &TaskClaim, asked: Duration) -> Result<(), Error> {
+        let (id, token, nodes) = (claim.task.id.as_str(), claim.token, &self.nodes.with_grant(&claim.clock));
+        warn_of_writes(claim.writes_may_be_missing, self.output);
         let mut holding = Holding::new(&self.nodes, Leased::Task, id, token, asked, self.args.lease);
         // The state `running` only informs people, so an error does not matter.
         let _ = self.nodes.once(DECISION_TIME, |client| async move { client.tasks().start(id, token).await }).await;
         let mut captured = Captured::default();
         let (ended, result) = match holding.refresh().await.is_ok() && self.stage() == Stage::Working {
             false => (Ended::GivenBack, Ok(())),
-            true => match self.run_command(task, &holding, &mut captured).await {
+            true => match self.run_command(claim, &holding, &mut captured).await {
                 Ok(outcome) if !holding.is_cancelled() && self.has_failed_in_stop(&outcome.ending).await => {
                     (Ended::GivenBack, Ok(()))
                 }
@@ -210,10 +212,10 @@ impl Worker {
         if result.is_err() {
             self.enter(Stage::Finishing);
         }
-        let mut answer = self.report(id, token, &ended).await;
+        let mut answer = self.report(nodes, id, token, &ended).await;
         let is_refused = answer.as_ref().is_err_and(|error| matches!(error.status(), Some(400 | 413 | 422)));
         if is_refused && matches!(ended, Ended::Done { .. }) {
-            answer = self.report(id, token, &Ended::Done { result: captured.summary() }).await;
+            answer = self.report(nodes, id, token, &Ended::Done { result: captured.summary() }).await;
         }
         match answer {
             Ok(task) => result.and(self.print(task).await),
@@ -233,14 +235,19 @@ impl Worker {
 
     async fn run_command(
         &self,
-        task: &Task,
+        TaskClaim { task, writes_may_be_missing, .. }: &TaskClaim,
         holding: &Holding<'_>,
         captured: &mut Captured,
     ) -> Result<JobOutcome, Error> {
         let (stdout, stderr) = (pipe::pipe().map_err(cannot_start)?, pipe::pipe().map_err(cannot_start)?);
         let job = Job {
             command: &self.args.command,
-            variables: vec![(QUEUE, task.queue.clone()), (TASK, task.id.clone()), (ATTEMPT, task.attempt.to_string())],
+            variables: vec![
+                (QUEUE, task.queue.clone()),
+                (TASK, task.id.clone()),
+                (ATTEMPT, task.attempt.to_string()),
+                writes_variable(*writes_may_be_missing),
+            ],
             stdin: payload_file(&task.payload).map_err(cannot_start)?,
             stdout: stdout.0.into_blocking_fd().map_err(cannot_start)?.into(),
             stderr: stderr.0.into_blocking_fd().map_err(cannot_start)?.into(),
@@ -307,7 +314,13 @@ impl Worker {
     }
 
     /// A repeated report under the same token changes nothing. A worker that is stopping tries only once more.
-    async fn report(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, folkmoot_client::Error> {
+    async fn report(
+        &self,
+        nodes: &Failover,
+        id: &str,
+        token: u64,
+        ended: &Ended,
+    ) -> Result<Task, folkmoot_client::Error> {
         let report = |client: Client| async move {
             let tasks = client.tasks();
             match ended.clone() {
@@ -318,8 +331,8 @@ impl Worker {
         };
         tokio::select! {
             biased;
-            () = self.stopping() => self.nodes.each(DECISION_TIME, report).await,
-            answer = self.nodes.until(boot_time() + REPORT_TIME, DECISION_TIME, report) => answer,
+            () = self.stopping() => nodes.each(DECISION_TIME, report).await,
+            answer = nodes.until(boot_time() + REPORT_TIME, DECISION_TIME, report) => answer,
         }
     }
 

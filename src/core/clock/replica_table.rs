@@ -2,9 +2,10 @@
 
 use std::sync::{Arc, OnceLock};
 
+use folkmoot_base::session::Entry;
 use rustc_hash::FxHashMap;
 
-use super::{ReplicaId, Slot};
+use super::{Dot, ReplicaId, Slot};
 
 /// Maps global [`ReplicaId`]s to local [`Slot`]s, and back. A slot is never reused. Copies share their memory.
 #[derive(Debug, Clone, Default)]
@@ -40,6 +41,11 @@ impl ReplicaTable {
     /// The local number of a replica, if the table has it.
     pub fn slot(&self, id: &ReplicaId) -> Option<Slot> {
         self.slot_of_key(id.key()).filter(|slot| self.id(*slot) == id).or_else(|| self.0.displaced.get(id).copied())
+    }
+
+    /// The last write that an entry of a session token names. `None` if its replica is unknown.
+    pub fn dot_of(&self, entry: &Entry) -> Option<Dot> {
+        self.slot_of_key(entry.key).filter(|_| entry.seq <= Dot::SEQ_MAX).map(|slot| Dot::new(slot, entry.seq))
     }
 
     /// The slot of the replica with this [key](ReplicaId::key).

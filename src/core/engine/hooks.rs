@@ -233,6 +233,8 @@ mutants! {
     ReturningHostForgotten, "returning-host-forgotten", "the drain and the capacity of an ephemeral host end with its expiry";
     RenewalLost, "renewal-lost", "an expired document is freed although a member that is away may renew it";
     DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";
+    WritesNotAwaited, "writes-not-awaited", "a lock is granted before the writes of its last holder have arrived";
+    ExpiryNotTold, "expiry-not-told", "the grant after an expiry does not say that writes may be missing";
     LeaseGuessed, "lease-guessed", "a member that does not vote says that every lease is held";
     ManualMovesAfterCrash, "manual-moves-after-crash", "any standby gets a VM with manual failover after a crash";
 }

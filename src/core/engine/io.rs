@@ -177,6 +177,7 @@ pub struct Signed {
 
 /// An event for the embedding program.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "a step has few events, and a box would allocate for each decision")]
 pub enum Event {
     /// The cells of these documents changed, in this order. Read the documents to see their values.
     Changed(Vec<Arc<str>>),

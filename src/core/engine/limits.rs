@@ -22,9 +22,7 @@ pub const BACKLOG_MS: u64 = HEARTBEAT_MS / 2;
 /// The delay in ms before the engine retries a failed write to the store.
 pub const PERSIST_RETRY_MS: u64 = 1_000;
 
-/// A replica takes about 8 bytes in a session token, and base64 turns 3 bytes into 4 characters. So the text of a full
-/// token has about 4 KiB.
-pub const TOKEN_REPLICAS_MAX: usize = 350;
+pub use folkmoot_base::session::TOKEN_REPLICAS_MAX;
 
 /// The number of replicas up to which a new member can join. It gets about 60 bytes for each replica at once, and these
 /// must fit into the queue of a link. Existing members go on until all slots are taken.

@@ -1,136 +1,37 @@
-//! A session token is a short description of the writes that a client has made or seen. Any node can wait until it has
-//! these writes.
-//!
-//! For each replica, the token names the highest seq that the session saw. It leaves out what every member has on its
-//! disk. A full token keeps the client's own writes before what the client only read, and the newest of each. It
-//! remembers that it has dropped something.
-//!
-//! The text form is the base64url encoding of `kind u8 | (key of the replica, 5 bytes | 2 * seq + own, varint)…`. The
-//! kind is 1 if nothing was dropped, 2 if reads were dropped, and 3 if own writes were dropped.
+//! Makes and checks [session tokens](folkmoot_base::session), and the tokens that locks and tasks hand over.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::fmt;
-use std::str::FromStr;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use folkmoot_base::ParseError;
+use folkmoot_base::session::Entry;
+pub use folkmoot_base::session::{Dropped, SessionToken};
 
 use super::arrivals::Arrivals;
 use super::limits::TOKEN_REPLICAS_MAX;
 use super::members::MembershipView;
+use super::paxos::Handover;
 use super::state::State;
-use super::{Config, Mutant};
-use crate::clock::{Clock, Dot, ReplicaId, ReplicaTable};
-use crate::crdt::named::named;
+use super::{Config, Mutant, Now};
+use crate::clock::{Clock, Dot, ReplicaTable};
 use crate::document::Document;
-use crate::document::codec::{Reader, Writer};
 
-/// The writes that a session has made or seen. Every node satisfies an empty token.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SessionToken {
-    /// One entry for each replica. Own writes come first. In both groups, the latest addition comes first.
-    entries: Vec<Entry>,
-    dropped: Option<Dropped>,
+/// Beyond this number of replicas, a handover keeps only what the holders have written themselves. The entries then
+/// take about 350 bytes.
+const HANDOVER_REPLICAS: usize = 32;
+
+/// The token of the entries of a document, including tombstones. Skips the entries that `stable` covers.
+pub fn token_of_document(document: &Document, replica_table: &ReplicaTable, stable: &Clock) -> SessionToken {
+    of_read(&unstable_in(document, stable), replica_table, stable)
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Entry {
-    /// See [`ReplicaId::key`].
-    key: u64,
-    seq: u64,
-    /// True if the session has written at this replica.
-    is_own: bool,
+/// The last write of each replica in the token. `None` for a replica that is not in the table.
+pub fn dots(token: &SessionToken, replica_table: &ReplicaTable) -> impl Iterator<Item = Option<Dot>> {
+    token.entries.iter().map(|entry| replica_table.dot_of(entry))
 }
 
-named! {
-    /// What a full session token no longer covers.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-    pub enum Dropped {
-        /// The oldest writes that the session has only read.
-        Reads = 2 => "reads",
-        /// Also the oldest writes of the session itself.
-        Writes = 3 => "writes",
-    }
-}
-
-const COMPLETE: u8 = 1;
-
-impl SessionToken {
-    /// The token of a write that the session has made.
-    pub fn of_write(replica: &ReplicaId, seq: u64) -> Self {
-        Self { entries: vec![Entry { key: replica.key(), seq, is_own: true }], dropped: None }
-    }
-
-    /// Adds the token of a later answer.
-    pub fn merge(&mut self, later: &Self) {
-        self.dropped = self.dropped.max(later.dropped);
-        self.add(later.entries.iter().copied());
-    }
-
-    /// True if the session has seen nothing yet.
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.dropped.is_none()
-    }
-
-    /// What the text of this token does not cover, because the token was full at some time in the session.
-    pub fn dropped(&self) -> Option<Dropped> {
-        self.dropped_at(TOKEN_REPLICAS_MAX)
-    }
-
-    /// Adds the entries of a document, including tombstones. Skips the entries that `stable` covers.
-    pub fn see_document(&mut self, document: &Document, replica_table: &ReplicaTable, stable: &Clock) {
-        self.merge(&Self::of_read(&unstable_in(document, stable), replica_table, stable));
-    }
-
-    /// The last write of each replica in the token. `None` for a replica that is not in the table.
-    pub fn dots(&self, replica_table: &ReplicaTable) -> impl Iterator<Item = Option<Dot>> {
-        self.entries.iter().map(|entry| entry.dot(replica_table))
-    }
-
-    fn of_read(seen: &Clock, replica_table: &ReplicaTable, stable: &Clock) -> Self {
-        let unstable = seen.above(stable);
-        let entries = unstable.map(|(slot, seq)| Entry { key: replica_table.id(slot).key(), seq, is_own: false });
-        Self { entries: entries.collect(), dropped: None }
-    }
-
-    fn add(&mut self, later: impl IntoIterator<Item = Entry>) {
-        self.entries.splice(..0, later);
-        if self.entries.len() < 2 {
-            return;
-        }
-        let mut highest = BTreeMap::<u64, u64>::new();
-        for entry in &self.entries {
-            let seq = highest.entry(entry.key).or_default();
-            *seq = entry.seq.max(*seq);
-        }
-        self.entries.sort_by_key(|entry| !entry.is_own);
-        self.entries.retain_mut(|entry| highest.remove(&entry.key).map(|seq| entry.seq = seq).is_some());
-    }
-
-    fn dropped_at(&self, limit: usize) -> Option<Dropped> {
-        self.dropped
-            .max(self.entries.get(limit).map(|first| if first.is_own { Dropped::Writes } else { Dropped::Reads }))
-    }
-
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        let dropped = match reader.u8().ok()? {
-            COMPLETE => None,
-            kind => Some(Dropped::ALL.into_iter().find(|dropped| *dropped as u8 == kind)?),
-        };
-        let mut entries = Vec::new();
-        while !reader.is_empty() && entries.len() < TOKEN_REPLICAS_MAX {
-            let mut key = [0; 8];
-            key[..5].copy_from_slice(reader.raw(5).ok()?);
-            let number = reader.varint().ok()?;
-            entries.push(Entry { key: u64::from_le_bytes(key), seq: number >> 1, is_own: number & 1 == 1 });
-        }
-        let mut token = Self { entries: Vec::new(), dropped };
-        token.add(entries);
-        reader.is_empty().then_some(token)
-    }
+fn of_read(seen: &Clock, replica_table: &ReplicaTable, stable: &Clock) -> SessionToken {
+    let unstable = seen.above(stable);
+    let entries = unstable.map(|(slot, seq)| Entry { key: replica_table.id(slot).key(), seq, is_own: false });
+    SessionToken { entries: entries.collect(), dropped: None }
 }
 
 fn unstable_in(document: &Document, stable: &Clock) -> Clock {
@@ -138,12 +39,6 @@ fn unstable_in(document: &Document, stable: &Clock) -> Clock {
     let dots = document.cells().flat_map(|cell| cell.entries()).map(|entry| entry.dot);
     dots.filter(|dot| !stable.covers(*dot)).for_each(|dot| seen.raise(dot.slot(), dot.seq()));
     seen
-}
-
-impl Entry {
-    fn dot(&self, replica_table: &ReplicaTable) -> Option<Dot> {
-        replica_table.slot_of_key(self.key).filter(|_| self.seq <= Dot::SEQ_MAX).map(|slot| Dot::new(slot, self.seq))
-    }
 }
 
 /// Makes and checks session tokens. In its methods, `stable` is a recent result of [`MembershipView::stable`].
@@ -191,7 +86,7 @@ impl Sessions<'_> {
     /// The token of a client that has seen the ops in `seen`.
     pub fn token_of_clock(&self, seen: &Clock, stable: &Clock) -> SessionToken {
         if seen.above(stable).nth(2 * TOKEN_REPLICAS_MAX).is_none() {
-            let mut token = SessionToken::of_read(seen, self.state.replica_table(), stable);
+            let mut token = of_read(seen, self.state.replica_table(), stable);
             self.add_latest_expiry(&mut token);
             return token;
         }
@@ -201,7 +96,7 @@ impl Sessions<'_> {
             .chain(self.state.recency().newest_rows())
             .map(|slot| (slot, seen.get(slot)));
         let newest = newest.filter(|(slot, seq)| *seq > stable.get(*slot)).take(TOKEN_REPLICAS_MAX + 1).collect();
-        let token = SessionToken::of_read(&newest, self.state.replica_table(), stable);
+        let token = of_read(&newest, self.state.replica_table(), stable);
         SessionToken { dropped: Some(Dropped::Reads), ..token }
     }
 
@@ -212,9 +107,17 @@ impl Sessions<'_> {
 
     /// Removes what every member has from a token. Then cuts the token to `Limits::token_replicas`.
     pub fn shorten_token(&self, token: &mut SessionToken, stable: &Clock) {
-        let (replica_table, limit) = (self.state.replica_table(), self.config.limits.token_replicas);
-        token.entries.retain(|entry| !entry.dot(replica_table).is_some_and(|dot| stable.covers(dot)));
+        self.remove_covered(token, stable);
         self.add_latest_expiry(token);
+        self.cut(token, self.config.limits.token_replicas);
+    }
+
+    fn remove_covered(&self, token: &mut SessionToken, clock: &Clock) {
+        token.entries.retain(|entry| !self.state.replica_table().dot_of(entry).is_some_and(|dot| clock.covers(dot)));
+    }
+
+    fn cut(&self, token: &mut SessionToken, limit: usize) {
+        let replica_table = self.state.replica_table();
         if token.entries.len() <= limit {
             return;
         }
@@ -226,7 +129,7 @@ impl Sessions<'_> {
         // disk, those of the replica that became known last count as newer.
         let arrival = |dot: Dot| Some(Reverse((self.arrivals.at_us(dot)?, dot.slot())));
         let own = token.entries.partition_point(|entry| entry.is_own);
-        token.entries[own..].sort_by_cached_key(|entry| entry.dot(replica_table).and_then(arrival));
+        token.entries[own..].sort_by_cached_key(|entry| replica_table.dot_of(entry).and_then(arrival));
         token.dropped = token.dropped_at(limit);
         token.entries.truncate(limit);
     }
@@ -240,8 +143,7 @@ impl Sessions<'_> {
 
     /// The number of replicas in the token of which this node lacks writes.
     pub fn missing_of(&self, token: &SessionToken) -> usize {
-        token
-            .dots(self.state.replica_table())
+        dots(token, self.state.replica_table())
             .filter(|dot| !dot.is_some_and(|dot| self.state.clock().covers(dot)))
             .count()
     }
@@ -251,32 +153,48 @@ impl Sessions<'_> {
     pub fn satisfies(&self, token: &SessionToken) -> bool {
         self.membership.has_caught_up() && self.missing_of(token) == 0
     }
-}
 
-impl fmt::Display for SessionToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut writer = Writer::new();
-        writer.u8(self.dropped().map_or(COMPLETE, |dropped| dropped as u8));
-        for entry in self.entries.iter().take(TOKEN_REPLICAS_MAX) {
-            writer.raw(&entry.key.to_le_bytes()[..5]);
-            writer.varint(entry.seq << 1 | u64::from(entry.is_own));
-        }
-        f.write_str(&URL_SAFE_NO_PAD.encode(writer.bytes))
+    /// The part of a token that this node has.
+    pub fn present_part(&self, token: &SessionToken) -> SessionToken {
+        let present = |entry: &Entry| {
+            let seq = self.state.clock().get(self.state.replica_table().slot_of_key(entry.key)?).min(entry.seq);
+            (seq > 0).then_some(Entry { seq, ..*entry })
+        };
+        SessionToken { entries: token.entries.iter().filter_map(present).collect(), dropped: token.dropped }
     }
-}
 
-impl FromStr for SessionToken {
-    type Err = ParseError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text.is_empty() {
-            return Ok(Self::default());
+    /// Adds the writes of a holder to those of the `earlier` holders. A holder without a session may have seen all
+    /// that this node has. The writes at this node always count, because a holder may have children.
+    pub fn hand_over(&self, earlier: &SessionToken, session: Option<&SessionToken>) -> Handover {
+        let (stable, own) = (self.membership.recent_stable(), self.membership.own);
+        // A client can invent entries, so nobody must wait for one that this node cannot confirm.
+        let seen = session.map_or_else(|| self.token_of_all(stable), |session| self.present_part(session));
+        let mut entries = session.into_iter().flat_map(|session| &session.entries);
+        let is_unconfirmed = entries.any(|entry| entry.is_own && entry.seq > 0 && !seen.entries.contains(entry));
+        let mut writes = earlier.clone();
+        writes.merge(&seen);
+        writes.merge(&self.present_part(&SessionToken::of_write(own.id.key(), u64::MAX)));
+        self.remove_covered(&mut writes, stable);
+        self.add_latest_expiry(&mut writes);
+        // The stable clock stops while a member is off. `has_handover` makes up for what is left out here.
+        if writes.entries.len() > HANDOVER_REPLICAS {
+            self.remove_covered(&mut writes, self.membership.cleanup_clock());
+            writes.dropped = writes.dropped.max(Some(Dropped::Reads));
         }
-        let token = URL_SAFE_NO_PAD.decode(text).ok().and_then(|bytes| Self::decode(&bytes));
-        token.ok_or_else(|| {
-            let advice = "send the Folkmoot-Clock of an earlier answer unchanged";
-            ParseError::new(format!("`{text:.80}` is not a clock token: {advice}"))
-        })
+        let written = writes.entries.partition_point(|entry| entry.is_own);
+        self.cut(&mut writes, written.max(HANDOVER_REPLICAS).min(self.config.limits.token_replicas));
+        let is_incomplete = is_unconfirmed || writes.dropped == Some(Dropped::Writes);
+        writes.dropped = writes.dropped.min(Some(Dropped::Reads));
+        Handover { writes, is_incomplete }
+    }
+
+    /// True if this node has the writes of a handover, including those that the token has left out.
+    pub fn has_handover(&self, writes: &SessionToken, now: Now) -> bool {
+        let MembershipView { electorate, .. } = self.membership;
+        // The only voter is never away, and may have nobody to catch up with.
+        let decides_alone = electorate.votes_here() && electorate.voters.is_some_and(|voters| voters.set.len() == 1);
+        let is_current = || writes.dropped.is_none() || self.membership.is_up_to_date(now);
+        self.missing_of(writes) == 0 && (decides_alone || self.membership.has_caught_up() && is_current())
     }
 }
 
@@ -287,36 +205,6 @@ mod tests {
     use crate::engine::Limits;
     use crate::engine::test_cluster::TestCluster;
 
-    const FULL: u64 = TOKEN_REPLICAS_MAX as u64;
-
-    fn add(token: &mut SessionToken, keys: std::ops::Range<u64>, is_own: bool) {
-        token.add(keys.rev().map(|key| Entry { key, seq: 1_000_000, is_own }));
-    }
-
-    #[test]
-    fn a_token_round_trips_as_text_and_stays_under_four_kibibytes() {
-        let mut token = SessionToken::default();
-        add(&mut token, 0..FULL, false);
-        add(&mut token, 5..9, true);
-        let text = token.to_string();
-        assert!(text.len() < 4096 && token.dropped().is_none(), "{}", text.len());
-        assert_eq!(text.parse(), Ok(token));
-    }
-
-    #[test]
-    fn a_full_token_keeps_the_newest_own_writes_and_says_what_it_dropped() {
-        let sent = |token: &SessionToken| {
-            let token: SessionToken = token.to_string().parse().unwrap();
-            (Vec::from_iter(token.entries.iter().map(|entry| entry.key)), token.dropped())
-        };
-        let mut token = SessionToken::default();
-        add(&mut token, 0..2, true);
-        add(&mut token, 0..FULL + 1, false);
-        assert_eq!(sent(&token), ([1, 0].into_iter().chain((3..=FULL).rev()).collect(), Some(Dropped::Reads)));
-        add(&mut token, 2..FULL + 1, true);
-        assert_eq!(sent(&token), ((1..=FULL).rev().collect(), Some(Dropped::Writes)));
-    }
-
     #[test]
     fn a_full_token_keeps_the_reads_that_arrived_last() {
         let mut world = TestCluster::with_limits(4, Limits { token_replicas: 2, ..Limits::default() });
@@ -325,7 +213,7 @@ mod tests {
             world.set(writer, "notes/1", "n", writer);
             world.run(200);
             let (replica, none) = (world.replica(0), Clock::new());
-            let mut token = SessionToken::of_write(&replica.id(), 1);
+            let mut token = SessionToken::of_write(replica.id().key(), 1);
             token.merge(&replica.sessions().token_of_all(&none));
             replica.sessions().shorten_token(&mut token, &none);
             let keys = Vec::from_iter(token.entries.iter().map(|entry| entry.key));
@@ -352,10 +240,31 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_token_is_refused() {
-        for text in ["%%", "AA", "BA", "AQE", "AQEBAQEB", &URL_SAFE_NO_PAD.encode([1; 7 + 6 * TOKEN_REPLICAS_MAX])] {
-            assert!(text.parse::<SessionToken>().is_err(), "{text}");
+    fn a_handover_stays_short_while_a_member_is_away() {
+        let mut world = TestCluster::with_limits(4, Limits { away_ms: 2_000, collect_ms: 100, ..Limits::default() });
+        world.run(20_000);
+        world.partition(&[0, 1, 2], &[3]);
+        let mut writes = SessionToken::default();
+        for n in 0..2 * HANDOVER_REPLICAS {
+            world.restart(1, None);
+            world.set(1, "notes/1", "n", n);
+            world.run(2_000);
+            writes = world.replica(1).sessions().hand_over(&writes, None).writes;
+            assert!(writes.entries.len() <= HANDOVER_REPLICAS, "{writes:?}");
         }
-        assert_eq!("".parse(), Ok(SessionToken::default()));
+        assert_eq!(writes.dropped(), Some(Dropped::Reads), "a node that was away must catch up first");
+    }
+
+    #[test]
+    fn a_handover_that_does_not_fit_says_so() {
+        let mut world = TestCluster::with_limits(3, Limits { token_replicas: 2, ..Limits::default() });
+        world.run(5_000);
+        let mut writes = SessionToken::default();
+        for node in 0..3 {
+            world.set(node, "notes/1", "n", node);
+            let handover = world.replica(node).sessions().hand_over(&writes, None);
+            assert_eq!(handover.is_incomplete, node == 2);
+            writes = handover.writes;
+        }
     }
 }

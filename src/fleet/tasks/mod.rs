@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `state`, `worker`, `attempt`, `not_before_ms`, `result`, `error`, `ended_under`, `expired` | decided by a quorum, under the lock of the task's document | legal transitions, one worker, one token |
 //! | `queue`, `payload`, `priority`, `max_attempts`, `backoff_ms`, `created_ms` | written once, when the task is created | |
+//! | `pushed_clock`, `ended_clock` | written once; decided by a quorum | the writes that the task [brings](crate::handover) |
 //! | `progress` | `lww` | written by one worker at a time |
 //! | `cancel` | `flag` | a request on either side of a partition is kept |
 //!

@@ -1,7 +1,7 @@
 //! Reads a task from its document, and builds the quorum decisions that change it. Each [`Decision`] applies only if
 //! the task has not changed since it was read.
 
-pub use folkmoot_base::tasks::{DECIDED, Task};
+pub use folkmoot_base::tasks::{DECIDED, ENDED_CLOCK, PUSHED_CLOCK, Task};
 use folkmoot_core::engine::paxos::{Decision, Take};
 use serde_json::{Map, Value as Json, json};
 
@@ -180,6 +180,8 @@ fn becomes<const N: usize>(task: &Task, state: TaskState, set: [(&str, Json); N]
 /// unfinished attempt does not count. A delayed task keeps its original due time.
 pub fn restored(mut fields: Map<String, Json>, now_ms: u64) -> Map<String, Json> {
     let task = Task::of("", &fields, Vec::new());
+    // Another cluster would wait for these writes in vain.
+    fields.retain(|field, _| field != PUSHED_CLOCK && field != ENDED_CLOCK);
     if task.expired.is_none() && fields.contains_key("from_ms") && fields.contains_key("created_ms") {
         fields.insert("created_ms".to_owned(), json!(task.created_ms.max(now_ms.min(task.not_before_ms))));
     }

@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError};
 use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
+use folkmoot_core::engine::session::{Dropped, SessionToken};
 use serde_json::{Map, Value as Json};
 
 use super::queue_index::QueueIndex;
-use super::{COLLECTION, Ended, Task, TaskError, TaskState, is_task, task};
+use super::task::{ENDED_CLOCK, PUSHED_CLOCK};
+use super::{COLLECTION, Ended, Task, TaskError, TaskSpec, TaskState, fields_of, is_task, task};
 use crate::deciding::{DecideError, decide, read_decided};
+use crate::handover;
 use crate::host::{Host, fields, locked};
 use crate::leases::{Grant, lease_of, read_lock, renew};
 use crate::workers::{admit, check_takes_work};
@@ -59,6 +62,48 @@ impl<H: Host> Tasks<H> {
         Ok(self.task(id, &fields, stale))
     }
 
+    /// Like [`Tasks::get`], but if the task has just finished, waits a few seconds for what its worker has written.
+    pub async fn get_with_writes(&self, id: &str) -> Result<Task, TaskError> {
+        let task = self.get(id)?;
+        if !task.writes_may_be_missing {
+            return Ok(task);
+        }
+        // Count from the end of the task, so that lost writes do not hold up every later reader.
+        let (name, now) = (address(id)?, self.host.now());
+        let age_ms = self.host.look(|it| it.arrivals().age_ms(it.state().document(name.as_str())?, ENDED_CLOCK, now));
+        let left = handover::WAIT.saturating_sub(Duration::from_millis(age_ms.unwrap_or_default()));
+        handover::wait_until(&self.host, self.host.clock() + left, || self.has_writes(&task)).await;
+        self.get(id)
+    }
+
+    fn has_writes(&self, task: &Task) -> bool {
+        self.host.look(|replica| replica.sessions().missing_of(&task.ended_clock) == 0)
+    }
+
+    /// The fields of a task that this node creates now.
+    pub fn new_fields(&self, spec: &TaskSpec) -> Result<Map<String, Json>, TaskError> {
+        let mut fields = fields_of(spec, self.host.now().wall_ms)?;
+        let mut writes = handover::token(&self.host, &SessionToken::default());
+        // The writes of a replica arrive in order, so whoever has the task has the earlier ones.
+        let own = self.host.look(|replica| replica.id().key());
+        writes.entries.retain(|entry| entry.key != own);
+        fields.extend(text_of(&writes).map(|text| (PUSHED_CLOCK.to_owned(), text)));
+        Ok(fields)
+    }
+
+    /// Adds the writes of an attempt to the decision that ends it. `ended` is `None` if the lease has run out.
+    fn with_writes(&self, task: &Task, ended: Option<&Ended>, mut decision: Decision) -> Decision {
+        let mut earlier = task.ended_clock.clone();
+        match ended {
+            None => earlier.merge(&SessionToken::INCOMPLETE),
+            // The worker may never have seen its claim, so a warning stays for the next one.
+            Some(Ended::GivenBack) => {}
+            Some(_) => earlier.dropped = earlier.dropped.min(Some(Dropped::Reads)),
+        }
+        decision.set.push((ENDED_CLOCK.to_owned(), text_of(&handover::token(&self.host, &earlier))));
+        decision
+    }
+
     /// Updates the index of the queues, and reads it. This locks the replica, so the caller must not hold that lock.
     pub fn with_index<T>(&self, read: impl FnOnce(&mut QueueIndex) -> T) -> T {
         let mut index = locked(self.host.queue_index());
@@ -70,6 +115,8 @@ impl<H: Host> Tasks<H> {
     pub fn task(&self, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Task {
         let mut task = read(&self.host, id, fields, stale);
         task.lease = task.state.is_held().then(|| lease_of(&self.host, &format!("{COLLECTION}/{id}"), None));
+        task.writes_may_be_missing = task.state.is_finished()
+            && (task.ended_clock.dropped() == Some(Dropped::Writes) || !self.has_writes(&task));
         task
     }
 
@@ -94,7 +141,10 @@ impl<H: Host> Tasks<H> {
         let request = self.host.draw();
         let take = Take { holder: worker.to_owned(), lease, request };
         let (task, grant) = self.decide(id, |task| task::claim(task, take.clone(), self.host.now().wall_ms)).await?;
-        let grant = grant.ok_or(TaskError::Decide(QuorumError::Unknown.into()))?;
+        let mut grant = grant.ok_or(TaskError::Decide(QuorumError::Unknown.into()))?;
+        grant.clock.merge(&task.pushed_clock);
+        grant.clock.merge(&task.ended_clock);
+        let grant = handover::receive(&self.host, grant, lease).await;
         // A decision can take seconds, and the worker may have been drained meanwhile.
         if let Err(withheld) = self.host.look(|replica| check_takes_work(replica, worker)) {
             self.end(id, grant.token, &Ended::GivenBack).await?;
@@ -122,7 +172,10 @@ impl<H: Host> Tasks<H> {
 
     /// Reports that the worker has ended the task. A second report under the same token changes nothing.
     pub async fn end(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, TaskError> {
-        let error = match self.decide(id, |task| task::end(task, token, ended, self.host.now().wall_ms)).await {
+        let plan = |task: &Task| {
+            task::end(task, token, ended, self.host.now().wall_ms).map(|end| self.with_writes(task, Some(ended), end))
+        };
+        let error = match self.decide(id, plan).await {
             Ok((task, _)) => return Ok(task),
             Err(
                 error @ (TaskError::State { .. }
@@ -209,13 +262,17 @@ impl<H: Host> Tasks<H> {
     pub async fn take_back(&self, id: &str) -> Result<Task, TaskError> {
         let holder = self.host.look(|replica| replica.id().node.to_string());
         let take = Take { holder, lease: Duration::from_secs(1), request: self.host.draw() };
-        Ok(self.decide(id, |task| task::lapse(task, take.clone())).await?.0)
+        Ok(self.decide(id, |task| Ok(self.with_writes(task, None, task::lapse(task, take.clone())?))).await?.0)
     }
 
     /// Cancels a pending task.
     pub async fn discard(&self, id: &str) -> Result<Task, TaskError> {
         Ok(self.decide(id, task::cancel).await?.0)
     }
+}
+
+fn text_of(writes: &SessionToken) -> Option<Json> {
+    (!writes.is_empty()).then(|| writes.to_string().into())
 }
 
 /// Reads a task. Its `not_before_ms` is converted to this node's clock.

@@ -15,7 +15,7 @@ use folkmoot_core::engine::{Now, Replica, paxos};
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper, NotRenewed, Renewer, held};
 pub use folkmoot_fleet::leases::{LockError, Lost};
-use folkmoot_fleet::{Host, leases};
+use folkmoot_fleet::{Host, handover, leases};
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 
@@ -55,6 +55,9 @@ impl Lock {
     }
 
     /// Acquires the lock. Waits in the queue for at most `wait`.
+    ///
+    /// It then waits up to 4 s until this node has what the earlier holders wrote. If that fails, or if the last lease
+    /// ran out, the grant has `writes_may_be_missing`.
     pub async fn acquire(&self, holder: &str, lease: Duration, wait: Duration) -> Result<Grant, LockError> {
         acquire_for_client(self, None, holder, lease, wait, || ready(false), pending()).await
     }
@@ -105,8 +108,11 @@ impl Lock {
             let lock = match verdict? {
                 LockVerdict::Granted(lock) => {
                     asks.lock_waits.lock().record(begun.elapsed().as_micros() as u64);
-                    let (name, holder) = (self.name.clone(), holder.to_owned());
-                    return Ok(Grant { name, holder, token: lock.token, expires: asked + lease });
+                    // If this future is dropped while it waits for the writes, the lock must pass on.
+                    place.taken = true;
+                    let grant = handover::grant(&self.node, &self.name, lock, asked).await;
+                    place.taken = false;
+                    return Ok(grant);
                 }
                 LockVerdict::Full(_) => return Err(LockError::Full),
                 LockVerdict::Waits { lock, .. } if waits => lock,
@@ -142,7 +148,7 @@ impl Lock {
         keep(&self.node, grant, lease)
     }
 
-    /// Releases the lock. A second release changes nothing.
+    /// Releases the lock. The next holder will see what this node has now. A second release changes nothing.
     pub async fn release(&self, token: u64) -> Result<(), LockError> {
         check_lock(&self.name)?;
         reserved::check_lock(&self.name)?;
@@ -184,6 +190,11 @@ pub async fn acquire_for_client<F: Future<Output = bool>>(
 ) -> Result<Grant, LockError> {
     let (returns, request) = (request.is_some(), request.unwrap_or_else(|| lock.node.draw()));
     lock.acquire_in(Place { lock, request, taken: false, returns }, holder, lease, wait, has_left, withdrawn).await
+}
+
+/// Releases a grant that its client never got. A warning about missing writes stays for the next holder.
+pub async fn release_unseen(lock: Lock, token: u64) {
+    let _ = lock.node.ask(&lock.name, paxos::QuorumRequest::Lock(LockChange::Release { token })).await;
 }
 
 /// A place in the queue. A caller that stops waiting gives up its place. If the caller may repeat the request, the
@@ -339,6 +350,25 @@ mod tests {
         assert!(matches!(refused, LockError::Held { ref holder, .. } if holder == "ada"), "{refused}");
         lock.release(grant.token).await.unwrap();
         assert!(matches!(kept.lost().await, Lost::Taken(LockError::NotHolder { .. })));
+        node.shutdown().await;
+    }
+
+    #[tokio::test]
+    #[ignore = "slow"]
+    async fn only_one_holder_waits_for_lost_writes_and_its_lease_outlasts_the_wait() {
+        let node = Node::builder().start().await.unwrap();
+        let (lock, lease) = (node.lock("l"), Duration::from_secs(3));
+        let token = lock.acquire("ada", lease, Duration::ZERO).await.unwrap().token;
+        let mut lost = paxos::HandoverChange::default();
+        lost.next.writes = crate::SessionToken::of_write(7, 7);
+        node.data().ask("l", paxos::QuorumRequest::Handover(LockChange::Release { token }, lost)).await.unwrap();
+        for is_warned in [true, false] {
+            let grant = lock.acquire("bob", lease, Duration::ZERO).await.unwrap();
+            assert_eq!(grant.writes_may_be_missing, is_warned);
+            assert!(grant.expires > Instant::now());
+            node.wait_for(&grant.clock, Duration::ZERO).await.unwrap();
+            lock.release(grant.token).await.unwrap();
+        }
         node.shutdown().await;
     }
 

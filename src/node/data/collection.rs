@@ -124,7 +124,16 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         Ok(self.node.read(&self.address(id)?)?.document.map(|resolved| resolved.expired).unwrap_or_default())
     }
 
-    /// Creates or replaces the document.
+    /// Creates the document. Fails if this node has it already.
+    pub async fn create(&self, id: &str, value: &T) -> Result<Receipt, CollectionError> {
+        let write = DocumentWrite {
+            create_only: true,
+            ..DocumentWrite::new(self.address(id)?, WriteBody::Put(encode(id, value)?))
+        };
+        Ok(self.node.write(vec![write], self.durability).await?)
+    }
+
+    /// Writes every field of the document, and removes the others. To change some fields, use [`Collection::update`].
     pub async fn put(&self, id: &str, value: &T) -> Result<Receipt, CollectionError> {
         self.write(id, WriteBody::Put(encode(id, value)?)).await
     }

@@ -9,6 +9,7 @@ use folkmoot_contract::{CheckpointView, LACKS_DATA};
 use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::Now;
+use folkmoot_core::engine::session::SessionToken;
 use folkmoot_fleet::capacity::Accounts;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
 use folkmoot_fleet::upkeep::Tables;
@@ -38,6 +39,8 @@ pub struct DataNode {
     pub(crate) state: Arc<DataState>,
     /// Set in the handle of one request that has an idempotency key.
     pub(super) keyed: Option<Arc<KeyedRequest>>,
+    /// Set in the handle of one request that hands over the writes of a session.
+    pub(super) session: Option<Arc<SessionToken>>,
 }
 
 /// The state of this layer, beside the replica.
@@ -99,12 +102,21 @@ impl DataState {
 
 impl DataNode {
     pub(crate) fn new(inner: Arc<Runtime>, state: Arc<DataState>) -> Self {
-        Self { inner, state, keyed: None }
+        Self { inner, state, keyed: None, session: None }
     }
 
     /// The same node, for the writes of another request or of none.
     pub(crate) fn with_request(&self, keyed: Option<KeyedRequest>) -> Self {
-        Self { inner: self.inner.clone(), state: self.state.clone(), keyed: keyed.map(Arc::new) }
+        Self {
+            inner: self.inner.clone(),
+            state: self.state.clone(),
+            keyed: keyed.map(Arc::new),
+            session: self.session.clone(),
+        }
+    }
+
+    pub(crate) fn with_session(&self, session: SessionToken) -> Self {
+        Self { session: Some(Arc::new(session)), ..self.clone() }
     }
 
     /// Starts tasks and threads that belong to this node.

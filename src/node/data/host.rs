@@ -17,11 +17,11 @@ use folkmoot_fleet::tasks::queue_index::QueueIndex;
 use folkmoot_fleet::upkeep::{Note, Tables, UpkeepHost};
 use futures::FutureExt;
 
-use crate::Broken;
 use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Origin, WriteError};
 use crate::runtime::supervisor::run_blocking;
 use crate::store::durable;
+use crate::{Broken, SessionToken};
 
 /// The file of [`Note::Namesakes`] in the data directory.
 const NAMESAKES: &str = "namesakes";
@@ -48,6 +48,10 @@ impl Host for DataNode {
 
     fn look<R>(&self, look: impl FnOnce(&Replica) -> R) -> R {
         look(&self.inner.replica.read())
+    }
+
+    fn session(&self) -> Option<&SessionToken> {
+        self.session.as_deref()
     }
 
     fn ask(&self, name: &str, request: QuorumRequest) -> impl Future<Output = QuorumResult> + Send {

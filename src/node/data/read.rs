@@ -10,6 +10,7 @@ use folkmoot_core::document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::cold::{is_cold, load};
 use folkmoot_core::document::{Address, Document, DocumentView, Schema, path};
+use folkmoot_core::engine::session::token_of_document;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::presence::Presence;
@@ -223,7 +224,7 @@ impl DataNode {
 
     /// See [`Node::written_token`].
     pub(crate) fn written_token(&self) -> SessionToken {
-        SessionToken::of_write(&self.inner.id, self.inner.replica.read().own_seq())
+        SessionToken::of_write(self.inner.id.key(), self.inner.replica.read().own_seq())
     }
 
     /// See [`Node::wait_for`].
@@ -260,7 +261,7 @@ pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) 
         drop(replica);
         return block_in_place(|| {
             if !has_removed_pages {
-                token.see_document(&copied.document, &copied.replica_table, &stable);
+                token.merge(&token_of_document(&copied.document, &copied.replica_table, &stable));
             }
             let document = node.if_intact(|| node.show_copied(&copied, now))?;
             Ok(then(Read { document, token }))

@@ -120,7 +120,7 @@ impl Tasks {
         if !is_task(id) {
             return Err(TaskError::NotATask(id.to_owned()));
         }
-        let fields = tasks::fields_of(spec, self.0.host.now().wall_ms)?;
+        let fields = self.0.new_fields(spec)?;
         self.0.host.create(address(id)?, fields).await?.ok_or_else(|| TaskError::Exists(id.to_owned()))
     }
 
@@ -211,6 +211,11 @@ impl Tasks {
     /// The task as this node knows it.
     pub fn get(&self, id: &str) -> Result<Task, TaskError> {
         self.0.get(id)
+    }
+
+    /// Like [`Tasks::get`], but if the task has just finished, waits up to 4 s for what its worker has written.
+    pub async fn get_with_writes(&self, id: &str) -> Result<Task, TaskError> {
+        self.0.get_with_writes(id).await
     }
 
     /// Asks a quorum to give the task to this worker for the duration `lease`. Start the work only after this call

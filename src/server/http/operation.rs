@@ -13,6 +13,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
 use folkmoot_contract::{Durability, Role, WAIT_MS_MAX};
 use folkmoot_core::document::Address;
+use folkmoot_node::handle::with_session;
 use folkmoot_node::runtime::deadline::within;
 use folkmoot_node::{Node, Receipt, SessionToken};
 use futures::future::BoxFuture;
@@ -41,7 +42,7 @@ const CLOCK_DROPPED: HeaderName = HeaderName::from_static("folkmoot-clock-droppe
 const CLOCK_BYTES_MAX: usize = 8 << 10;
 /// The receipt of a write and a small document fit into this size.
 const USUAL_ANSWER_BYTES: usize = 512;
-const WAIT_MS_DEFAULT: u64 = 2_000;
+pub(crate) const WAIT_MS_DEFAULT: u64 = 2_000;
 /// The maximum time between the request head and the start of the answer. It covers the waits for the session's clock
 /// (30 s), for the body (20 s), and for a lock, a task or the disk (30 s). The remaining time is for the voters.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(100);
@@ -78,6 +79,10 @@ pub(crate) struct Operation {
     pub gives: Accepted,
     /// True if a request waits until this node has caught up with the client's clock.
     pub session: bool,
+    /// True if the request passes the writes of its session to the next holder of a lock or task.
+    hands_over: bool,
+    /// True if the request keeps or ends a lease, which a wait for the clock could cost.
+    is_urgent: bool,
     time_max: Duration,
     problems: Vec<Kind>,
     pub key_use: KeyUse,
@@ -126,6 +131,8 @@ impl Operations {
             accepts: body.map(|shape| (JSON, shape)).into_iter().collect(),
             gives: (JSON, answer),
             session: self.session,
+            hands_over: false,
+            is_urgent: false,
             time_max: REQUEST_TIME_MAX,
             problems: Vec::new(),
             handler,
@@ -204,6 +211,17 @@ impl Operation {
     pub fn gives_as(&mut self, media: &'static str, shape: Shape) -> &mut Self {
         self.gives = (media, shape);
         self
+    }
+
+    pub fn hands_over(&mut self) -> &mut Self {
+        self.hands_over = true;
+        self
+    }
+
+    /// Like [`Operation::hands_over`], and never waits for the session's clock.
+    pub fn hands_over_at_once(&mut self) -> &mut Self {
+        self.is_urgent = true;
+        self.hands_over()
     }
 
     pub fn without_session(&mut self) -> &mut Self {
@@ -486,7 +504,8 @@ impl Operation {
             None => Params::parse(None, &[])?,
             query => Params::parse(query, &self.all_parameters())?,
         };
-        if self.session && parts.headers.contains_key(CLOCK) && params.text(&CONSISTENCY) != Some("local") {
+        let has_clock = parts.headers.contains_key(CLOCK);
+        if self.session && has_clock && !self.is_urgent && params.text(&CONSISTENCY) != Some("local") {
             let wait = Duration::from_millis(params.integer(&WAIT_MS).unwrap_or(WAIT_MS_DEFAULT));
             if let Err(behind) = api.node.wait_for(&clock, Duration::ZERO).await {
                 if wait.is_zero() {
@@ -515,7 +534,8 @@ impl Operation {
         }
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;
-        let (node, headers, upgrade) = (api.node.clone(), parts.headers, parts.extensions.get().cloned());
+        let node = if self.hands_over && has_clock { with_session(&api.node, clock.clone()) } else { api.node.clone() };
+        let (headers, upgrade) = (parts.headers, parts.extensions.get().cloned());
         let mut seen = clock.clone();
         let asked = ParsedRequest {
             operation: self,

@@ -2,6 +2,7 @@
 
 use axum::http::Method;
 use folkmoot_contract::{InboxItem, InboxPage, LockGrant, QueueClaim, Sent, TaskPushed, TaskRenewed};
+use folkmoot_fleet::leases::WRITES_MAY_BE_MISSING;
 use folkmoot_fleet::tasks::{Task, TaskState};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -51,6 +52,9 @@ pub(super) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
     let answer = match call.post(&format!("/v1/queues/{}/claim", segment(&queue)?), request).await? {
         nothing @ QueueClaim::Nothing { .. } => json!(nothing),
         QueueClaim::Claimed(claim) => {
+            if claim.writes_may_be_missing {
+                call.warn(WRITES_MAY_BE_MISSING.to_owned());
+            }
             let Task { id, payload, attempt, progress, error, .. } = claim.task;
             let task =
                 json!({ "id": id, "payload": payload, "attempt": attempt, "progress": progress, "error": error });
@@ -127,6 +131,9 @@ pub(super) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult
         None => (Method::POST, json!({ "holder": holder, "lease_ms": lease_ms, "wait_ms": wait_ms })),
     };
     let grant: LockGrant = call.send(method, &lock_path(&name)?, request).await?;
+    if grant.writes_may_be_missing {
+        call.warn(WRITES_MAY_BE_MISSING.to_owned());
+    }
     Ok(json!({ "token": grant.token, "expires_in_ms": grant.expires_in_ms }).into())
 }
 

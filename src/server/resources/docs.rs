@@ -91,8 +91,10 @@ pub(crate) fn operations(api: &mut Operations) {
         .needs(Role::Write, Subject::Document)
         .honours_key()
         .description(
-            "Creates or replaces a document. Fields that are not in the body are removed. For a counter, the node \
-             writes an increment: the new value minus the current one. Unchanged values are not written.",
+            "Writes every field of a document, even if its value is unchanged, and removes the fields that are not in \
+             the body. So it competes with a concurrent change of any field. To write only the differences, send a \
+             patch, `diff=true`, or If-Match with the tag that you have read. A missing document is created. With \
+             `If-None-Match: *`, an existing one is refused.",
         )
         .takes(&[&DURABILITY, &DIFF])
         .headers(&[IF_MATCH, IF_NONE_MATCH])

@@ -6,11 +6,11 @@ use folkmoot_contract::{FencingToken, LockGrant, LockReleased, LockRequest, Lock
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::engine::paxos::QuorumError;
 use folkmoot_core::engine::paxos::lock::{NAME_MAX, RequestId};
-use folkmoot_node::cluster::lock::acquire_for_client;
+use folkmoot_node::cluster::lock::{acquire_for_client, release_unseen};
 use folkmoot_node::{Grant, LockError};
 
 use super::waits::{WAIT, withdrawn};
-use crate::http::operation::{ApiRequest, HandlerResult, Operations};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::permission::{Subject, document_of_lock};
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
@@ -26,20 +26,28 @@ pub(crate) fn operations(api: &mut Operations) {
         .description(
             "Acquires a lock for a lease. If another holder has it, the request waits in the queue, for at most \
              `wait_ms`. Pass the token to the resource that the lock protects. The resource must reject any token \
-             lower than the highest one it has seen: the lease alone does not prevent two writers.",
+             lower than the highest one it has seen: the lease alone does not prevent two writers. \
+             The node answers once it has the writes of the earlier holders. If that takes more than 4 s, or if the \
+             last lease ran out, `writes_may_be_missing` is true.",
         )
+        .gives::<LockGrant>()
         .headers(&[WAIT])
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::Held]);
     api.on("PUT /v1/locks/{*id}", "renewLock", renew)
         .needs(Role::Write, Subject::Lock)
+        .hands_over_at_once()
         .description("Renews the lease. This needs the token that the holder got.")
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotHolder]);
     api.on("DELETE /v1/locks/{*id}", "releaseLock", release)
         .needs(Role::Write, Subject::Lock)
+        .hands_over_at_once()
         .needs_no_key()
-        .description("Releases the lock. The next holder in the queue gets it. Repeating the request is safe.")
+        .description(
+            "Releases the lock. The next holder in the queue gets it, together with the writes that Folkmoot-Clock \
+             covers. Without this header, it gets all that this node has. Repeating the request is safe.",
+        )
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotHolder]);
     api.on("GET /v1/locks/{*id}", "readLock", read)
@@ -65,20 +73,17 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotLost]);
 }
 
-async fn acquire(
-    req: ApiRequest,
-    LockRequest { holder, lease_ms, wait_ms, request }: LockRequest,
-) -> HandlerResult<LockGrant> {
+async fn acquire(req: ApiRequest, LockRequest { holder, lease_ms, wait_ms, request }: LockRequest) -> HandlerResult {
     let withdrawn = withdrawn(&req);
     let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
     let (lock, id) = (req.node.lock(req.name()), request.as_deref().map(request_id).transpose()?);
     let grant = acquire_for_client(&lock, id, &holder, lease, wait, || req.client_left(), withdrawn).await?;
     // With a request id, keep the grant if the client disconnects: it can repeat the request at any node.
     if request.is_none() || req.caller.check_current(&req.node).is_err() {
-        let token = grant.token;
-        req.undo_if_left(async move { _ = lock.release(token).await }).await?;
+        req.undo_if_left(release_unseen(lock, grant.token)).await?;
     }
-    Ok(granted(grant))
+    let (clock, writes_may_be_missing) = (grant.clock.to_string(), grant.writes_may_be_missing);
+    Ok(answer(&req.clock_with(&grant.clock), &LockGrant { clock, writes_may_be_missing, ..granted(grant) }))
 }
 
 fn request_id(text: &str) -> Result<RequestId, Problem> {
@@ -87,8 +92,15 @@ fn request_id(text: &str) -> Result<RequestId, Problem> {
 }
 
 fn granted(grant: Grant) -> LockGrant {
-    let Grant { token, holder, name, expires } = grant;
-    LockGrant { token, holder, name, expires_in_ms: left_ms(expires) }
+    let Grant { token, holder, name, expires, .. } = grant;
+    LockGrant {
+        token,
+        holder,
+        name,
+        expires_in_ms: left_ms(expires),
+        clock: String::new(),
+        writes_may_be_missing: false,
+    }
 }
 
 /// Milliseconds until a lease ends.

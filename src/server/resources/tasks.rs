@@ -17,11 +17,11 @@ use folkmoot_fleet::tasks::{
 };
 use folkmoot_fleet::workers::automatic::Contact;
 use folkmoot_fleet::{tasks, workers};
-use folkmoot_node::{Claim, DecideError, Receipt, note_worker};
+use folkmoot_node::{Claim, DecideError, Grant, Receipt, note_worker};
 
 use super::locks::left_ms;
 use super::waits::{WAIT, withdrawn};
-use crate::http::operation::{ApiRequest, HandlerResult, OnlyRead, Operations, Raw, answer};
+use crate::http::operation::{ApiRequest, HandlerResult, OnlyRead, Operations, Raw, WAIT_MS_DEFAULT, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
@@ -68,6 +68,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::ShuttingDown]);
     api.on("POST /v1/tasks/{id}", "createTask", create)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .hands_over()
         .honours_key()
         .description(
             "Creates a task. This needs no quorum. During a network partition, the side without a quorum can create \
@@ -85,10 +86,12 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
     api.on("PUT /v1/tasks/{id}/claim", "renewTask", renew)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .hands_over_at_once()
         .description("Renews the lease of a claimed task. If `cancel` is true, the worker must stop.")
         .problems_of(DECIDES);
     api.on("DELETE /v1/tasks/{id}/claim", "giveTaskBack", give_back)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .hands_over_at_once()
         .description(
             "Gives a task back, as if nobody had claimed it. If the worker stopped because the task has to be \
              cancelled, set `cancelled`.",
@@ -108,11 +111,13 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(WRITES);
     api.on("POST /v1/tasks/{id}/complete", "completeTask", complete)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .hands_over_at_once()
         .needs_no_key()
         .description("Reports that the task is done. Repeating the request with the same token is safe.")
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/fail", "failTask", fail)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
+        .hands_over_at_once()
         .description(
             "Reports that the attempt failed. If attempts are left, the task is handed out again after a pause. If \
              none is left, or `retry` is false, the task fails permanently and waits for an operator.",
@@ -151,6 +156,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
     api.on("POST /v1/queues/{queue}", "pushTask", push)
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
+        .hands_over()
         .honours_key_with(|req, first| Box::pin(async move { Ok(pushed(&req, first.created_id, first.receipt)) }))
         .description("Creates a task in this queue, with a generated id.")
         .gives::<TaskPushed>()
@@ -173,7 +179,7 @@ async fn list(req: ApiRequest) -> HandlerResult<Tasks> {
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Task> {
-    Ok(req.node.tasks().get(req.name())?)
+    Ok(req.node.tasks().get_with_writes(req.name()).await?)
 }
 
 async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) -> HandlerResult {
@@ -201,7 +207,9 @@ async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) 
     };
     req.caller.check_current(&req.node)?;
     let (mut items, mut bytes) = (Vec::new(), 0);
-    for task in ids.iter().filter_map(|id| tasks.get(id).ok()).filter(|task| task.state.is_finished()) {
+    for id in &ids {
+        // These waits do not add up, because each counts from the end of its task.
+        let Some(task) = tasks.get_with_writes(id).await.ok().filter(|task| task.state.is_finished()) else { continue };
         bytes += serde_json::to_vec(&task).map_or(0, |text| text.len());
         items.push(task);
         if bytes >= FINISHED_BYTES_MAX {
@@ -236,11 +244,27 @@ async fn undo_if_left(req: &ApiRequest, claim: &Claim) -> HandlerResult<()> {
 }
 
 fn claimed(claim: Claim) -> TaskClaim {
-    TaskClaim { task: claim.task, token: claim.grant.token, expires_in_ms: left_ms(claim.grant.expires) }
+    let Grant { token, expires, clock, writes_may_be_missing, .. } = claim.grant;
+    TaskClaim {
+        task: claim.task,
+        token,
+        expires_in_ms: left_ms(expires),
+        clock: clock.to_string(),
+        writes_may_be_missing,
+    }
+}
+
+/// A worker may have moved to a node that lacks the task. Its request would fail there, so only then does it wait.
+async fn wait_for_task(req: &ApiRequest) -> HandlerResult<()> {
+    req.wait_for_others().await?;
+    if !req.clock.is_empty() && req.node.tasks().get(req.name()).is_err() {
+        req.node.wait_for(&req.clock, Duration::from_millis(WAIT_MS_DEFAULT)).await?;
+    }
+    Ok(())
 }
 
 async fn renew(req: ApiRequest, FencingToken { token }: FencingToken) -> HandlerResult<TaskRenewed> {
-    req.wait_for_others().await?;
+    wait_for_task(&req).await?;
     let renewed = match req.node.tasks().renew(req.name(), token).await {
         // Unlike the lock's error, this one names the task.
         Err(TaskError::Lock(LockError::NotHolder { token, now })) => {
@@ -266,7 +290,7 @@ async fn fail(req: ApiRequest, TaskFailure { token, error, retry }: TaskFailure)
 }
 
 async fn end(req: ApiRequest, token: u64, ended: Ended) -> HandlerResult<Task> {
-    req.wait_for_others().await?;
+    wait_for_task(&req).await?;
     Ok(req.node.tasks().end(req.name(), token, &ended).await?)
 }
 

@@ -13,11 +13,13 @@ use folkmoot_client::{
 };
 use folkmoot_contract::base::task_state::TaskState;
 use folkmoot_contract::base::tasks::TaskSpec;
-use folkmoot_contract::{NewMessage, QueueClaim, QueueClaimRequest, Search, TaskClaim, TaskGivenBack, TaskProgress};
+use folkmoot_contract::{
+    LockGrant, NewMessage, QueueClaim, QueueClaimRequest, Search, TaskClaim, TaskGivenBack, TaskProgress,
+};
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt, TryFutureExt, TryStreamExt};
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::watch;
 
@@ -63,10 +65,11 @@ async fn adapter() {
     }
 }
 
-/// The commands about locks and tasks. They need no session.
+/// The commands about locks and tasks.
 #[derive(Clone)]
 struct Leases {
     client: Client,
+    session: Session,
     is_stopped: watch::Sender<bool>,
 }
 
@@ -76,7 +79,7 @@ impl Leases {
         if command["do"] == "work" {
             let mut is_stopped = self.is_stopped.subscribe();
             let stop = async move { _ = is_stopped.wait_for(|is_stopped| *is_stopped).await };
-            let (nodes, options) = (self.client.failover(), WorkOptions { lease, ..WorkOptions::of("rust") });
+            let (nodes, options) = (self.session.failover(), WorkOptions { lease, ..WorkOptions::of("rust") });
             nodes.work(text(&command, "queue"), &options, stop, |claim| self.handle(claim, &command)).await?;
             return Ok(Value::Null);
         }
@@ -100,6 +103,7 @@ impl Leases {
         let _ = self.client.tasks().progress(&task.id, &TaskProgress { progress: task.attempt.into() }).await;
         match task.payload.as_str().unwrap() {
             "raise" => return Err(AttemptFailed { error: "raised".into(), retry: true }),
+            "count" => count(&self.session, text(command, "queue")).await?,
             "large" => return Ok("x".repeat(2 << 20).into()),
             "slow" => tokio::time::sleep(Duration::from_secs(1)).await,
             "hang" => {
@@ -110,6 +114,14 @@ impl Leases {
         }
         Ok("returned".into())
     }
+}
+
+/// Reads a number, and queues the write of the next one.
+async fn count(session: &Session, id: &str) -> Result<(), SessionError> {
+    let address = Address::new("turns", id).unwrap();
+    let mut fields = session.get(&address).await?.unwrap().fields;
+    fields["n"] = json!(fields["n"].as_u64().unwrap() + 1);
+    session.put(&address, fields, &WriteOptions::default()).map(drop)
 }
 
 /// Tells the script that the future of a handler was dropped.
@@ -136,7 +148,7 @@ fn open(command: &Value) -> (Session, Leases) {
         timeout: time("timeout_ms").unwrap(),
         backoff: Backoff { first, max, ..usual },
     });
-    (session, Leases { client, is_stopped: watch::Sender::new(false) })
+    (session.clone(), Leases { client, session, is_stopped: watch::Sender::new(false) })
 }
 
 type Started = BoxFuture<'static, Result<Value, SessionError>>;
@@ -145,10 +157,17 @@ type Started = BoxFuture<'static, Result<Value, SessionError>>;
 fn start(session: Session, command: Value) -> Started {
     let request =
         RequestOptions { if_match: command["if_match"].as_str().map(str::to_owned), ..RequestOptions::default() };
-    let options = WriteOptions { upsert: command["upsert"] == true, request, ..WriteOptions::default() };
+    let durability = command["durability"].as_str().map(|it| it.parse().unwrap());
+    let options = WriteOptions { durability, upsert: command["upsert"] == true, request, ..WriteOptions::default() };
     let session = session.with_priority(command["priority"].as_str().unwrap_or("normal").parse().unwrap());
     match text(&command, "do") {
         "put" => queued(session.put(&address(&command), command["fields"].as_object().unwrap().clone(), &options)),
+        "create" => {
+            queued(session.create(&address(&command), command["fields"].as_object().unwrap().clone(), &options))
+        }
+        "patch" if command["patch"][0]["op"].is_string() => {
+            queued(session.patch(&address(&command), Body::json_patch(command["patch"].clone()), &options))
+        }
         "patch" => {
             let body = if command["patch"].is_array() { Body::operations } else { Body::merge_patch };
             queued(session.patch(&address(&command), body(command["patch"].clone()), &options))
@@ -175,6 +194,19 @@ fn queued<T: DeserializeOwned + 'static>(pending: Result<Pending<T>, SessionErro
 async fn run(session: Session, command: Value) -> Result<Value, SessionError> {
     let filter = command["where"].as_str();
     match text(&command, "do") {
+        "count" => {
+            let (nodes, session, name) = (session.failover(), &session, text(&command, "name"));
+            let turn = |grant: LockGrant| count(session, name).map_ok(move |()| json!(grant.writes_may_be_missing));
+            return nodes.lock(name, &LockOptions::of("rust"), turn).await.unwrap();
+        }
+        "update" => {
+            let field = text(&command, "field");
+            let add = |fields: &mut Map<String, Value>| fields[field] = json!(fields[field].as_u64().unwrap() + 1);
+            return Ok(session.update(&address(&command), add, &WriteOptions::default()).await?.into());
+        }
+        "get" if command["consistency"] == "quorum" => {
+            return Ok(json!(session.get_decided(&address(&command)).await?));
+        }
         "get" => return Ok(json!(session.get(&address(&command)).await?)),
         "queued" => return Ok(json!(session.queued())),
         "find" => {

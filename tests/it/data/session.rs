@@ -137,7 +137,7 @@ async fn a_full_clock_keeps_the_latest_write_and_says_what_it_dropped() {
     let mut full = SessionToken::default();
     for n in 0..350_u16 {
         let id = std::array::from_fn(|at| n.to_le_bytes()[at % 2]);
-        full.merge(&SessionToken::of_write(&ReplicaId::from_bytes(&id), 1));
+        full.merge(&SessionToken::of_write(ReplicaId::from_bytes(&id).key(), 1));
     }
     let full = full.to_string();
     cluster.partition(&[&[0], &[1]]).await;

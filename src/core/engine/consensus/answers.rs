@@ -149,5 +149,7 @@ fn renewed_lease_ms(before: Option<&RegisterRecord>, question: &Question) -> Opt
     let held = renewed.lock.held.as_mut()?;
     held.renewal = held.renewal.checked_add(1)?;
     let lease_ms = held.lease_ms;
-    (renewed.encode() == *value).then_some(lease_ms)
+    let proposed = Guard::decode(Some(value)).ok()?;
+    renewed.lock.handover.writes.clone_from(&proposed.lock.handover.writes);
+    (renewed == proposed).then_some(lease_ms)
 }

@@ -14,7 +14,7 @@ use crate::engine::io::Event;
 use crate::engine::paxos::lock::{LockChange, LockVerdict};
 use crate::engine::paxos::request::{GUARD, PreparedRequest};
 use crate::engine::paxos::{
-    Answer, Ballot, BallotMessage, FieldsOutcome, Lock, Promise, Proposal, Question, QuorumError, QuorumReply,
+    Answer, Ballot, BallotMessage, FieldsOutcome, Guard, Lock, Promise, Proposal, Question, QuorumError, QuorumReply,
     QuorumRequest, QuorumRequestId, QuorumResult, Step, Voter, Voters,
 };
 
@@ -79,7 +79,7 @@ impl Running {
             self.accepting = true;
             self.at.request.note_proposed(value);
             let verdict = self.proposal.as_ref().and_then(Proposal::verdict);
-            self.releasing |= matches!(self.at.request, QuorumRequest::Lock(LockChange::Release { .. }))
+            self.releasing |= matches!(self.at.request.lock_change(), Some(LockChange::Release { .. }))
                 && matches!(verdict, Some(QuorumReply::Lock(LockVerdict::Is(_))));
         }
     }
@@ -94,7 +94,7 @@ impl Consensus {
         cx: &Context<'_>,
     ) -> QuorumRequestId {
         match &mut request {
-            QuorumRequest::Lock(change) => self.note_expired(name, change, cx),
+            QuorumRequest::Lock(change) | QuorumRequest::Handover(change, _) => self.note_expired(name, change, cx),
             QuorumRequest::Fields(change) => {
                 change.fenced = !cx.planted(Mutant::TokenNotChecked);
                 change.take.iter_mut().for_each(|take| self.note_expired(name, take, cx));
@@ -170,8 +170,8 @@ impl Consensus {
         // While this node waits to retry, a busy proposer advances by several rounds. So each attempt skips more rounds
         // than the previous attempt. Without this, frequent reads at one node would block the requests of all other
         // nodes.
-        let round = match running.at.request {
-            QuorumRequest::Lock(LockChange::Renew { .. }) if running.attempts > 2 => {
+        let round = match running.at.request.lock_change() {
+            Some(LockChange::Renew { .. }) if running.attempts > 2 => {
                 (self.round + URGENT_ROUNDS / 2).next_multiple_of(URGENT_ROUNDS)
             }
             _ => self.round + (1 << (running.attempts - 1).min(AHEAD_MAX)),
@@ -283,6 +283,12 @@ impl Consensus {
         if let Some(running) = self.running.get_mut(register) {
             running.at.met_full_voter = true;
         }
+    }
+
+    /// The lock after this node's last request about it, if the node still remembers that.
+    pub fn last_seen(&self, name: &str) -> Option<Lock> {
+        let promise = self.promises.get(format!("{GUARD}{name}").as_str())?;
+        Some(Guard::decode(promise.value.as_deref()).ok()?.lock)
     }
 
     fn keep_promise(&mut self, register: &Arc<str>, promise: Promise) {

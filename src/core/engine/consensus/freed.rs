@@ -1,4 +1,4 @@
-//! The *freed clock* covers the documents of all registers that the voters have freed.
+//! The *freed clock* covers the documents and the handovers of all registers that the voters have freed.
 //!
 //! The voters do not wait for a member that is away. So a member can return with old documents, after the voters have
 //! forgotten the later decisions. A proposer therefore rebuilds a register from its document only if its own clock
@@ -48,7 +48,8 @@ impl Consensus {
         self.freed.since
     }
 
-    pub(in crate::engine) fn freed_clock(&self) -> &Clock {
+    /// Covers the decided fields and the handovers of all freed registers.
+    pub fn freed_clock(&self) -> &Clock {
         &self.freed.clock
     }
 

@@ -6,6 +6,7 @@
 //! - The lock is free, or its lease has ended. A waiter that is alive would have taken the lock by then.
 //! - The document contains the decided fields, or is deleted. All voters have this on their disks, and so do all
 //!   members that are not [away](crate::engine::members::overview).
+//! - The same nodes have what the holders of the lock have written, unless that is lost.
 //! - No ballot of the current epoch used the register.
 //!
 //! A voter with many registers frees the idle ones in three steps:
@@ -41,7 +42,7 @@ use crate::engine::paxos::fields::Decided;
 use crate::engine::paxos::lock::Holding;
 use crate::engine::paxos::message::{Idle, LISTED_MAX};
 use crate::engine::paxos::request::{GUARD, VotersChange};
-use crate::engine::paxos::{BallotMessage, Freed, Guard, QuorumRequest, Voter, Voters};
+use crate::engine::paxos::{BallotMessage, Freed, Guard, Handover, Lock, QuorumRequest, Voter, Voters};
 
 /// The maximum number of registers to check in one step. With this limit, a step takes a few milliseconds.
 const LOOKED_AT: usize = 2_048;
@@ -219,9 +220,24 @@ impl Consensus {
         let is_free = lock.held.as_ref().is_none_or(is_over);
         let is_below = lock.token <= floor && fields.version <= floor;
         let is_settled = || !is_decided || self.is_settled(register, &guard, settled, cx);
-        let is_idle = early || is_free && is_below && is_settled();
+        let is_idle = early || is_free && is_below && is_settled() && self.is_handed_over(lock, settled, cx);
         let value = accepted.map(|accepted| xxh3_128(&accepted.value));
         is_idle.then(|| Idle { register: register.to_owned(), is_decided, value })
+    }
+
+    /// True if `settled` can take the place of the lock's handover.
+    fn is_handed_over(&self, lock: &Lock, settled: &Clock, cx: &Context<'_>) -> bool {
+        let replica_table = cx.state.replica_table();
+        let dots = lock.handover.writes.entries.iter().map(|entry| replica_table.dot_of(entry));
+        let open: Vec<_> = dots.filter(|dot| !dot.is_some_and(|dot| settled.covers(dot))).collect();
+        if open.is_empty() && lock.held.is_none() && !lock.handover.is_incomplete {
+            return true;
+        }
+        // Any member may have writes of a dead holder. A write that none of them has reported is lost.
+        self.sweep.earlier.as_ref().is_some_and(|Earlier { clock, away }| {
+            settled.covers_all(clock)
+                && open.iter().flatten().all(|dot| !away.contains(&replica_table.id(dot.slot()).node))
+        })
     }
 
     /// The ops that all voters have on their disks, and all members that are not away.
@@ -290,7 +306,9 @@ impl Consensus {
                 None => {}
             }
         }
-        if agreed.iter().any(|idle| idle.is_decided) {
+        let lock_of = |idle: &Idle| Some(self.acceptor.get(&idle.register)?.guard()?.lock);
+        let has_writes = |lock: Lock| lock.held.is_some() || lock.handover != Handover::default();
+        if agreed.iter().any(|idle| idle.is_decided || lock_of(idle).is_some_and(has_writes)) {
             self.raise_freed(&Freed { since: self.freed.since, clock: settled }, cx);
         }
         let agreed = agreed.into_iter().map(|idle| idle.register).collect();

@@ -207,7 +207,7 @@ mod tests {
         world.run(60_000);
         let (writer, stable) = (world.replica(0), world.replica(0).membership().stable());
         assert_eq!(stable.get(writer.state().replica_table().slot(&writer.id()).unwrap()), writer.own_seq());
-        let mut shortened = SessionToken::of_write(&writer.id(), writer.own_seq());
+        let mut shortened = SessionToken::of_write(writer.id().key(), writer.own_seq());
         writer.sessions().shorten_token(&mut shortened, &stable);
         for token in [shortened, writer.sessions().token_of_all(&stable)] {
             assert_eq!([1, 3].map(|node| world.replica(node).sessions().satisfies(&token)), [true, false]);

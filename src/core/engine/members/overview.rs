@@ -78,6 +78,11 @@ impl<'a> MembershipView<'a> {
         &self.membership.overviews.own.cleanup
     }
 
+    /// A result of [`Self::stable`] from the last few seconds.
+    pub(in crate::engine) fn recent_stable(&self) -> &'a Clock {
+        &self.membership.overviews.own.stable
+    }
+
     /// True if any voter counts the member as away.
     pub(super) fn is_away(&self, node: &NodeId) -> bool {
         let Overviews { own, received, .. } = &self.membership.overviews;

@@ -5,12 +5,16 @@ use serde::{Deserialize, Serialize};
 
 use super::acceptor::Value;
 use super::message::VALUE_MAX;
-use super::{Applied, Fields, FieldsChange, FieldsOutcome, Lock};
+use super::{Applied, Fields, FieldsChange, FieldsOutcome, Handover, Lock};
 use crate::clock::NodeId;
 use crate::document::codec::{decode_serde, encode_serde};
 
-/// The first byte names the format.
+/// The first byte names the format. Version 0.3 reads only this one.
 const FORMAT: u8 = 1;
+/// Added to the first byte if the token of the lock's handover follows the rest.
+const HAS_WRITES: u8 = 2;
+/// Added to the first byte if the handover is incomplete. So this fits even into a full register.
+const IS_INCOMPLETE: u8 = 4;
 
 /// The contents of a document's register at the voters.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
@@ -30,16 +34,27 @@ pub struct Unreadable;
 impl Guard {
     /// The bytes that are stored and sent.
     pub fn encode(&self) -> Value {
-        [&[FORMAT][..], &encode_serde(self)].concat()
+        let Handover { writes, is_incomplete } = &self.lock.handover;
+        let format = if *is_incomplete { FORMAT | IS_INCOMPLETE } else { FORMAT };
+        match writes.is_empty() {
+            true => [&[format][..], &encode_serde(self)].concat(),
+            false => [&[format | HAS_WRITES][..], &encode_serde(&(self, writes.to_string()))].concat(),
+        }
     }
 
     /// Reads a register. `None` stands for one that was never written.
     pub fn decode(value: Option<&[u8]>) -> Result<Self, Unreadable> {
-        match value.map(<[u8]>::split_first) {
-            None => Ok(Self::default()),
-            Some(Some((&FORMAT, rest))) => decode_serde(rest).map_err(|_| Unreadable),
-            Some(_) => Err(Unreadable),
-        }
+        let Some(value) = value else { return Ok(Self::default()) };
+        let (&format, rest) = value.split_first().ok_or(Unreadable)?;
+        let decoded = match format & !IS_INCOMPLETE {
+            FORMAT => decode_serde(rest).map(|guard| (guard, String::new())),
+            format if format == FORMAT | HAS_WRITES => decode_serde(rest),
+            _ => return Err(Unreadable),
+        };
+        let (mut guard, writes): (Self, String) = decoded.map_err(|_| Unreadable)?;
+        let writes = writes.parse().map_err(|_| Unreadable)?;
+        guard.lock.handover = Handover { writes, is_incomplete: format & IS_INCOMPLETE != 0 };
+        Ok(guard)
     }
 
     /// The initial value of a register that is new or was freed. Its tokens start above `floor`, so they are higher

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 pub use folkmoot_base::lease::LeaseState;
 use serde::{Deserialize, Serialize};
 
+use super::Handover;
 use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 
 /// The maximum length of a lock's name, in bytes. The lock of a document has the document's name.
@@ -48,6 +49,9 @@ pub struct Lock {
     pub waiters: Vec<Waiter>,
     /// All new tokens are above this number. See [`Voters::floor`](super::Voters::floor).
     pub floor: u64,
+    /// What the earlier holders have written. [`Guard`](super::Guard) encodes it, because version 0.3 has no such field.
+    #[serde(skip)]
+    pub handover: Handover,
 }
 
 /// The current grant of a lock.
@@ -169,9 +173,13 @@ impl Lock {
         }
     }
 
+    /// True if this request ends the lease of another holder.
+    pub(super) fn is_taken_over(&self, waiter: &Waiter, expired: Option<Expired>) -> bool {
+        self.held.as_ref().is_some_and(|held| !held.is_of(waiter) && expired == Some(held.expired(self.token)))
+    }
+
     fn acquire(&mut self, waiter: &Waiter, waits: bool, expired: Option<Expired>) -> LockVerdict {
-        let out = |held: &Holding| expired == Some(held.expired(self.token));
-        if self.held.as_ref().is_some_and(|held| !held.is_of(waiter) && out(held)) {
+        if self.is_taken_over(waiter, expired) {
             self.pass_to_next_waiter();
         }
         if let Some(held) = self.held.as_mut().filter(|held| held.is_of(waiter)) {

@@ -10,6 +10,7 @@
 //! | [`request`] | the kinds of requests |
 //! | [`decision`] | a change of decided fields, as programs request it |
 //! | [`lock`], [`fields`], [`guard`] | locks; decided fields of a document; the register that holds both |
+//! | [`handover`] | the writes that a lock passes to its next holder |
 //! | [`message`] | messages between nodes |
 //!
 //! Nothing here knows a link, a disk or the state. So the models in `tests/ballots` can check ballots, voters,
@@ -20,6 +21,7 @@ pub mod acceptor;
 pub mod decision;
 pub(crate) mod fields;
 pub(crate) mod guard;
+pub(crate) mod handover;
 pub mod lock;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod message;
@@ -38,6 +40,7 @@ pub use decision::{Decision, DecisionError, Take};
 pub use fields::{FieldValue, Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
 pub use folkmoot_base::lease::{Duty, Lease};
 pub use guard::Guard;
+pub use handover::{Handover, HandoverChange};
 pub use lock::{LeaseState, Lock};
 pub use message::{BallotMessage, Due, DurabilityEvidence, Freed};
 pub use number::Ballot;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::lock::{LockChange, LockVerdict};
-use super::{Accepted, Applied, Change, Fields, FieldsChange, FieldsVerdict, Guard, Voter, Voters};
+use super::{Accepted, Applied, Change, Fields, FieldsChange, FieldsVerdict, Guard, HandoverChange, Voter, Voters};
 use crate::clock::NodeId;
 use crate::document::codec::{decode_serde, encode_serde};
 
@@ -17,6 +17,8 @@ pub const GUARD: &str = "guard/";
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum QuorumRequest {
     Lock(LockChange),
+    /// Like `Lock`, and keeps track of the writes of the holders. It needs the gate.
+    Handover(LockChange, HandoverChange),
     Fields(FieldsChange),
     Voters(VotersChange),
     /// Make the new voters accept the register unchanged.
@@ -90,6 +92,9 @@ impl Change for PreparedRequest {
             QuorumRequest::Lock(change) => {
                 self.of_guard(current, |guard| QuorumReply::Lock(change.apply(&mut guard.lock)))
             }
+            QuorumRequest::Handover(change, handover) => {
+                self.of_guard(current, |guard| QuorumReply::Lock(handover.apply(change, guard)))
+            }
             QuorumRequest::Fields(change) => self.of_guard(current, |guard| {
                 let before = guard.fields.version;
                 let outcome = guard.ask(change);
@@ -126,6 +131,10 @@ impl PreparedRequest {
 }
 
 impl QuorumRequest {
+    pub(in crate::engine) fn lock_change(&self) -> Option<&LockChange> {
+        if let Self::Lock(change) | Self::Handover(change, _) = self { Some(change) } else { None }
+    }
+
     /// Records that voters were asked to accept this value.
     pub(in crate::engine) fn note_proposed(&mut self, value: &[u8]) {
         if let Self::Fields(change) = self

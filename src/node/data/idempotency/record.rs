@@ -129,7 +129,7 @@ impl KeyedRequest {
         let replica = node.inner.replica.read();
         let Some((dot, created_id)) = self.earlier(node, &replica)? else { return Ok(None) };
         let writer = replica.state().replica_table().id(dot.slot());
-        let token = SessionToken::of_write(writer, dot.seq());
+        let token = SessionToken::of_write(writer.key(), dot.seq());
         let receipt =
             Receipt { dot: Some(WriteId::new(*writer, dot.seq())), token, durability, version: None, replayed: true };
         Ok(Some(Found { dot, replay: Replay { receipt, created_id } }))

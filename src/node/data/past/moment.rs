@@ -3,7 +3,8 @@
 use std::str::FromStr;
 
 use folkmoot_contract::{CheckpointView, NOW, Time};
-use folkmoot_core::clock::{Clock, HybridTime, Millis};
+use folkmoot_core::clock::{Clock, HybridTime, Millis, ReplicaId};
+use folkmoot_core::engine::session;
 use folkmoot_core::history::archive::Selection;
 
 use super::PastError;
@@ -69,7 +70,7 @@ impl FromStr for Moment {
 
 fn token_of_dot(text: &str) -> Option<SessionToken> {
     let (replica, seq) = text.rsplit_once(':')?;
-    Some(SessionToken::of_write(&replica.parse().ok()?, seq.parse().ok()?))
+    Some(SessionToken::of_write(replica.parse::<ReplicaId>().ok()?.key(), seq.parse().ok()?))
 }
 
 /// True if the clock of the checkpoint's writer was behind. The checkpoint can then be of any later time.
@@ -124,7 +125,8 @@ impl History {
     /// Returns `None` if this node lacks a write that the token names.
     fn dots_of(&self, token: &SessionToken) -> Option<Clock> {
         let replica = self.node.inner.replica.read();
-        let dots = token.dots(replica.state().replica_table()).map(|dot| dot.map(|dot| (dot.slot(), dot.seq())));
+        let dots =
+            session::dots(token, replica.state().replica_table()).map(|dot| dot.map(|dot| (dot.slot(), dot.seq())));
         let dots: Clock = dots.collect::<Option<_>>()?;
         replica.state().clock().covers_all(&dots).then_some(dots)
     }

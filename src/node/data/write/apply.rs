@@ -249,7 +249,7 @@ impl DataNode {
         let mut ops = sessions.relied_on(names, &stable);
         let mut token = sessions.token_of_clock(&ops, &stable);
         match seq {
-            Some(seq) => token.merge(&SessionToken::of_write(&self.inner.id, seq)),
+            Some(seq) => token.merge(&SessionToken::of_write(self.inner.id.key(), seq)),
             None => ops = replica.state().clock().clone(),
         }
         Ok(Applied { seq, ops, token })

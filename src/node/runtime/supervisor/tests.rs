@@ -30,7 +30,7 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
     let (lock, queue, lease) = (node.lock("l"), node.queue("q"), Duration::from_secs(60));
     lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
     let mut token = SessionToken::default();
-    token.merge(&SessionToken::of_write(&ReplicaId { node: node.id(), incarnation: Incarnation([7; 16]) }, 1));
+    token.merge(&SessionToken::of_write(ReplicaId { node: node.id(), incarnation: Incarnation([7; 16]) }.key(), 1));
     let mut watch = node.watch("notes/", None).unwrap();
     let filtered = node.watch_where("notes", Filter::parse("v == 2").unwrap(), None).unwrap();
     let waits = async {

@@ -11,8 +11,10 @@ use crate::engine::paxos::acceptor::RegisterRecord;
 use crate::engine::paxos::lock::{LockChange, LockVerdict, RequestId};
 use crate::engine::paxos::samples::{acquire, ballot};
 use crate::engine::paxos::{
-    BallotMessage, FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumRequest, StoreId, Voters,
+    BallotMessage, FieldsChange, FieldsOutcome, HandoverChange, QuorumError, QuorumReply, QuorumRequest, StoreId,
+    Voters,
 };
+use crate::engine::session::SessionToken;
 use crate::engine::test_cluster::TestCluster;
 
 /// The limit of registers in these tests. Above this limit, a voter frees unused registers.
@@ -461,4 +463,26 @@ fn a_former_voter_removes_its_registers_in_steps_before_it_returns() {
         world.live(1);
     }
     assert!(world.is_voter(2));
+}
+
+#[test]
+fn a_lock_is_freed_only_when_the_freed_clock_covers_the_writes_of_its_holder() {
+    let mut world = world();
+    let token = world.take(0, "l", acquire(1));
+    world.set(0, "notes/1", "n", 1);
+    let (writer, seq) = (world.replica(0).id(), world.replica(0).own_seq());
+    let mut next = world.replica(0).sessions().hand_over(&SessionToken::default(), None);
+    // A write on a lost disk must not keep the register for ever.
+    next.writes.merge(&SessionToken::of_write(7, 7));
+    let handover = HandoverChange { next, ..HandoverChange::default() };
+    world.until_answered(0, "l", QuorumRequest::Handover(LockChange::Release { token }, handover), &[]).unwrap();
+    for round in 0..2 {
+        world.use_locks(100 * round..100 * (round + 1));
+        world.live(100);
+    }
+    for replica in (0..3).map(|node| world.replica(node)) {
+        let slot = replica.state().replica_table().slot(&writer).unwrap();
+        assert!(!replica.ballots().remembers("l"));
+        assert!(replica.ballots().freed_clock().get(slot) >= seq);
+    }
 }

@@ -1,0 +1,109 @@
+//! A lock or a task brings the writes of its earlier holders with it.
+//!
+//! A renewal or a release stores a session token at the voters. The node that gets the next grant waits until it has
+//! these writes, and only then tells its client. So a program without a session reads them too. If the writes do not
+//! come in time, or if a lease has run out, the grant says that writes may be missing.
+
+use std::time::Duration;
+
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::members::gate::FEATURE_LEVEL;
+use folkmoot_core::engine::paxos::lock::LockChange;
+use folkmoot_core::engine::paxos::{Handover, HandoverChange, Lock, QuorumRequest};
+use folkmoot_core::engine::session::{Dropped, SessionToken};
+
+use crate::host::{Host, by};
+use crate::leases::{Grant, renew};
+use crate::vms;
+
+/// The longest wait for earlier writes. It covers a catch-up through a third node, and ends before the 6 s that the
+/// clients allow for a decision.
+pub const WAIT: Duration = Duration::from_secs(4);
+/// A waiting node checks this often, because it can catch up without a change of any document.
+const LOOK: Duration = Duration::from_millis(20);
+
+/// False while the cluster has members of version 0.3, which cannot read a handover.
+fn is_in_use<H: Host>(host: &H) -> bool {
+    host.look(|replica| replica.members().is_gate_open(FEATURE_LEVEL))
+}
+
+/// The request for a change of a lock. A renewal or a release carries the writes of the host's session.
+pub(crate) fn request<H: Host>(host: &H, name: &str, change: LockChange) -> QuorumRequest {
+    let is_vm = name.split_once('/').is_some_and(|(collection, _)| collection == vms::COLLECTION);
+    let handover = match change {
+        _ if is_vm || !is_in_use(host) => return QuorumRequest::Lock(change),
+        LockChange::Renew { .. } | LockChange::Release { .. } => host.look(|replica| {
+            let replaces = replica.ballots().last_seen(name).unwrap_or_default().handover.writes;
+            let mut next = replica.sessions().hand_over(&replaces, host.session());
+            // The release can still confirm what this node lacks. Without a release, the next holder is warned anyway.
+            next.is_incomplete &= matches!(change, LockChange::Release { .. });
+            HandoverChange { replaces, next }
+        }),
+        _ => HandoverChange::default(),
+    };
+    QuorumRequest::Handover(change, handover)
+}
+
+/// The writes of the host's session and those in `earlier`, for a field of a task.
+pub(crate) fn token<H: Host>(host: &H, earlier: &SessionToken) -> SessionToken {
+    if !is_in_use(host) {
+        return SessionToken::default();
+    }
+    let Handover { mut writes, is_incomplete } = host.look(|it| it.sessions().hand_over(earlier, host.session()));
+    if is_incomplete {
+        writes.merge(&SessionToken::INCOMPLETE);
+    }
+    writes
+}
+
+/// Makes the grant of a lock that was requested at the time `asked`, once this node has the earlier writes.
+pub async fn grant<H: Host>(host: &H, name: &str, lock: Lock, asked: H::Time) -> Grant<H::Time> {
+    let (holder, lease_ms) = lock.held.map(|held| (held.holder, held.lease_ms)).unwrap_or_default();
+    let (lease, mut clock) = (Duration::from_millis(lease_ms), lock.handover.writes);
+    if lock.handover.is_incomplete && !host.planted(Mutant::ExpiryNotTold) {
+        clock.merge(&SessionToken::INCOMPLETE);
+    }
+    receive(host, Grant { clock, ..Grant::new(name, &holder, lock.token, asked + lease) }, lease).await
+}
+
+/// Waits for the writes in the clock of a new grant, and renews its lease meanwhile.
+pub(crate) async fn receive<H: Host>(host: &H, mut grant: Grant<H::Time>, lease: Duration) -> Grant<H::Time> {
+    let (deadline, mut wanted) = (host.clock() + WAIT, std::mem::take(&mut grant.clock));
+    let is_incomplete = wanted.dropped.take_if(|dropped| *dropped == Dropped::Writes).is_some();
+    let has_all = || {
+        let now = host.now();
+        // The register may be new, because the voters have freed it together with its handover.
+        host.look(|it| {
+            it.sessions().has_handover(&wanted, now) && it.state().clock().covers_all(it.ballots().freed_clock())
+        }) || host.planted(Mutant::WritesNotAwaited)
+    };
+    while !wait_until(host, deadline.min(grant.expires - lease * 2 / 3), has_all).await && host.clock() < deadline {
+        let Some(Ok(renewed)) = by(host, deadline, renew(host, &grant.name, grant.token)).await else { break };
+        grant.expires = renewed.expires;
+    }
+    grant.writes_may_be_missing = is_incomplete || !has_all() || !is_in_use(host);
+    let mut present = host.look(|replica| replica.sessions().present_part(&wanted));
+    if present != wanted && host.clock() >= deadline {
+        // The writes may be on a lost disk, and the later holders must not all wait for them.
+        let next = Handover { writes: present.clone(), is_incomplete: true };
+        let change = HandoverChange { replaces: wanted, next };
+        let request = QuorumRequest::Handover(LockChange::Renew { token: grant.token }, change);
+        if is_in_use(host) {
+            by(host, host.clock() + lease.min(WAIT) / 4, host.ask(&grant.name, request)).await;
+        }
+    }
+    // For the new holder's session, these are the writes of others.
+    present.entries.iter_mut().for_each(|entry| entry.is_own = false);
+    Grant { clock: SessionToken { dropped: None, ..present }, ..grant }
+}
+
+/// Returns false if the condition still does not hold at the deadline.
+pub(crate) async fn wait_until<H: Host>(host: &H, deadline: H::Time, holds: impl Fn() -> bool) -> bool {
+    loop {
+        let (changes, is_so) = (host.changes(), holds());
+        if is_so || host.clock() >= deadline {
+            return is_so;
+        }
+        by(host, deadline.min(host.clock() + LOOK), host.changed_since(changes)).await;
+    }
+}
