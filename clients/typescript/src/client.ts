@@ -1,6 +1,6 @@
 import { Cache, Waiters } from "./cache.js";
 import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
-import { pack, pathOf } from "./documents.js";
+import { type PatchOptions, type PatchStep, changed, pack, pathOf } from "./documents.js";
 import { Refused } from "./errors.js";
 import { Tasks, Vms, Workers } from "./fleet.js";
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
@@ -9,7 +9,7 @@ import { Inbox, type InboxOptions, type Priority, type SendOptions, type Sent } 
 import { Nodes, type Platform, type RequestOptions, request, segment, socketUrl } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { Conflicts, History, Knowledge, checkCoverage, pages } from "./resources.js";
-import { type Backoff, Session } from "./retry.js";
+import { type Backoff, Session, sleep } from "./retry.js";
 import { type Change, type Frame, changes, events } from "./subscription.js";
 import { Queue } from "./tasks.js";
 import { Writes } from "./writes.js";
@@ -35,6 +35,9 @@ export interface ClientOptions {
 }
 
 export const OPTIONS = ["nodes", "token", "queueMax", "failoverWaitMs", "timeoutMs", "backoff", "onWarning"];
+
+/** An update fails if other writers get in its way this many times. */
+const UPDATE_ATTEMPTS = 100;
 
 const BROWSER: Platform = {
   fetch: (url, init) => fetch(url, init),
@@ -78,9 +81,15 @@ export class Client {
     platform.attach?.(this.#nodes.closing.signal, this.#nodes.holders.stopping.signal);
   }
 
-  /** Reads the document `collection/id`. Returns undefined if it does not exist. `at` is a past time, as in `-2h`. */
-  async get<F = Fields>(name: string, options: { at?: string } = {}): Promise<Document<F> | undefined> {
-    checkOptions("get", options, ["at"]);
+  /**
+   * Reads the document `collection/id`. Returns undefined if it does not exist. `at` is a past time, as in `-2h`.
+   * With the consistency `quorum`, the node first asks the voters for the newest values of the quorum fields.
+   */
+  async get<F = Fields>(
+    name: string,
+    options: { at?: string; consistency?: "session" | "local" | "quorum" } = {},
+  ): Promise<Document<F> | undefined> {
+    checkOptions("get", options, ["at", "consistency"]);
     try {
       const { body, headers } = await this.#nodes.ask(request("GET", pathOf(name), { params: options }), this.#session);
       checkCoverage(body.coverage, this.#nodes.warn);
@@ -117,7 +126,43 @@ export class Client {
     return items.map(({ score, ...item }: any) => ({ score, document: { ...item, collection } }));
   }
 
-  /** Creates or replaces a document. With `diff`, it writes only the values that differ from those of the node. */
+  /** Creates a document. Rejects with the code `precondition-failed` if the node has the document already. */
+  async create(name: string, fields: object, options: Omit<WriteOptions, "ifMatch"> = {}): Promise<Receipt> {
+    checkOptions("create", options, ["durability", "priority"]);
+    const [{ durability, priority }, headers] = [options, { "if-none-match": "*" }];
+    return this.write("PUT", pathOf(name), { body: fields, params: { durability }, headers, priority });
+  }
+
+  /**
+   * Reads a document, calls `change`, and writes only the differences. `change` edits the fields in place, or returns
+   * new ones. It runs again if the document has changed at that node meanwhile. Returns the new fields.
+   */
+  async update<F extends object = Record<string, any>>(
+    name: string,
+    change: (fields: F) => unknown,
+    options: Omit<WriteOptions, "ifMatch"> = {},
+  ): Promise<F> {
+    checkOptions("update", options, ["durability", "priority"]);
+    if (typeof change !== "function") throw new TypeError("`update` takes a function. For new values, use `patch`");
+    await this.flush();
+    for (let attempt = 1; ; attempt++) {
+      const { body, headers } = await this.#nodes.ask(request("GET", pathOf(name)), this.#session);
+      const fields = await changed<F>(body.fields, change);
+      try {
+        await this.put(name, fields, { ...options, diff: true, ifMatch: headers.get("etag") ?? "" });
+        return fields;
+      } catch (error) {
+        const hasChanged = error instanceof Refused && error.code === "precondition-failed";
+        if (!hasChanged || attempt === UPDATE_ATTEMPTS) throw error;
+      }
+      await sleep(Math.random() * Math.min(2 ** attempt, 200), this.#nodes.closing.signal);
+    }
+  }
+
+  /**
+   * Writes every field of a document, and removes the others. To change some fields, use `update` or `patch`.
+   * With `diff`, it writes only the values that differ from those of the node.
+   */
   async put(name: string, fields: object, options: WriteOptions & { diff?: boolean } = {}): Promise<Receipt> {
     checkOptions("put", options, ["ifMatch", "durability", "priority", "diff"]);
     const { ifMatch, durability, priority, diff } = options;
@@ -125,17 +170,16 @@ export class Client {
     return this.write("PUT", pathOf(name), { body: fields, params: { durability, diff }, headers, priority });
   }
 
-  /** Changes some fields, as in `{ owner: "ada" }`. An array has operations, as in `[{ field: "n", incr: 1 }]`. */
-  async patch(
-    name: string,
-    patch: Fields | Operation[],
-    options: WriteOptions & { upsert?: boolean; diff?: boolean } = {},
-  ): Promise<Receipt> {
-    checkOptions("patch", options, ["ifMatch", "durability", "priority", "upsert", "diff"]);
-    const { ifMatch, durability, priority, upsert, diff } = options;
-    const media = Array.isArray(patch) ? "application/vnd.folkmoot.ops+json" : "application/merge-patch+json";
-    const headers = { "content-type": media, "if-match": ifMatch };
-    return this.write("PATCH", pathOf(name), { body: patch, params: { durability, upsert, diff }, headers, priority });
+  /**
+   * Changes some fields, as in `{ owner: "ada" }`. An array has operations, as in `[{ field: "n", incr: 1 }]`, or is a
+   * JSON Patch. With the durability `quorum`, a `test` in a JSON Patch makes it a compare-and-set.
+   */
+  async patch(name: string, patch: Fields | Operation[] | PatchStep[], options: PatchOptions = {}): Promise<Receipt> {
+    checkOptions("patch", options, ["ifMatch", "durability", "priority", "upsert", "diff", "token"]);
+    const { ifMatch, priority, ...params } = options;
+    const media = !Array.isArray(patch) ? "merge-patch" : "op" in Object(patch[0]) ? "json-patch" : "vnd.folkmoot.ops";
+    const headers = { "content-type": `application/${media}+json`, "if-match": ifMatch };
+    return this.write("PATCH", pathOf(name), { body: patch, params, headers, priority });
   }
 
   async delete(name: string, options: WriteOptions = {}): Promise<Receipt> {
@@ -162,7 +206,7 @@ export class Client {
   }
 
   lock(name: string): Lock {
-    return new Lock(this.#nodes, name);
+    return new Lock(this.#nodes, name, this.#writes);
   }
 
   queue<P = unknown>(name: string): Queue<P> {

@@ -1,3 +1,4 @@
+import { stringify } from "./json.js";
 import type { Priority } from "./messages.js";
 import { segment } from "./nodes.js";
 
@@ -11,6 +12,8 @@ export interface Document<F = Fields> {
   siblings: Record<string, { value: unknown; dot: string; replica: string; at: number }[]>;
   /** Pass it as `ifMatch`, to write only if the document has not changed. */
   etag?: string;
+  /** The quorum fields that may be out of date, because the node reaches no quorum. */
+  stale?: string[];
 }
 
 export interface Neighbour<F = Fields> {
@@ -46,6 +49,23 @@ export type Operation = { field: string; key?: string } & (
   | { splice: { at: number; delete?: number; insert?: string } }
 );
 
+/** A step of a JSON Patch (RFC 6902), as in `{ op: "test", path: "/left", value: 3 }`. */
+export interface PatchStep {
+  op: "test" | "add" | "replace" | "remove" | "move" | "copy";
+  path: string;
+  value?: unknown;
+  from?: string;
+}
+
+export interface PatchOptions extends Omit<WriteOptions, "durability"> {
+  /** `quorum` changes quorum fields. Such a patch is never repeated, and fails while there is no quorum. */
+  durability?: WriteOptions["durability"] | "quorum";
+  /** With `quorum`: the fencing token, if you hold the lock of the document. */
+  token?: number;
+  upsert?: boolean;
+  diff?: boolean;
+}
+
 export interface WriteOptions {
   ifMatch?: string;
   durability?: "memory" | "local" | `replicas:${number}`;
@@ -60,6 +80,17 @@ export function pack(vector: Iterable<number>): string {
   const bytes = new DataView(new ArrayBuffer(floats.byteLength));
   floats.forEach((float, at) => bytes.setFloat32(4 * at, float, true));
   return btoa(Array.from(new Uint8Array(bytes.buffer), (byte) => String.fromCharCode(byte)).join(""));
+}
+
+/** Runs the function of an update. An arrow function can return a part of its argument without meaning to. */
+export async function changed<F extends object>(fields: F, change: (fields: F) => unknown): Promise<F> {
+  const before = stringify(fields);
+  const result = await change(fields);
+  const isObject = (it: unknown): it is object => typeof it === "object" && it !== null;
+  const hasResult = (it: unknown): boolean => it === result || (isObject(it) && Object.values(it).some(hasResult));
+  if (!isObject(result) || Array.isArray(result) || !Object.keys(result).length || hasResult(fields)) return fields;
+  if (stringify(fields) === before) return result as F;
+  throw new TypeError("the function of `update` has changed its argument, and returned another object: do only one");
 }
 
 export function pathOf(name: string): string {

@@ -2,6 +2,7 @@
 
 import type { Client } from "./client.js";
 import { FolkmootError, TaskFailed } from "./errors.js";
+import { WRITES_MAY_BE_MISSING } from "./handover.js";
 import { Lease } from "./leases.js";
 import { type Kind, Lock } from "./locks.js";
 import { type Nodes, request, segment } from "./nodes.js";
@@ -66,6 +67,7 @@ export class Tasks extends Resource {
     segment(id);
     const task = await this.#results.waitFor(id, options.signal);
     if (task.state !== "done") throw new TaskFailed(task);
+    if (task.writes_may_be_missing) this.nodes.warn(`the task ${id}: ${WRITES_MAY_BE_MISSING}`);
     return task.result;
   }
 
@@ -154,7 +156,7 @@ export class Vms extends Resource {
    * The lock counts as lost if somebody stops or migrates the VM. It stays held until your handler has ended.
    */
   hold(id: string): Lock {
-    return new Lock(this.nodes, id, VM);
+    return new Lock(this.nodes, id, undefined, VM);
   }
 
   /** Orders the worker to stop the VM, and lets no worker run it. Does not wait. */

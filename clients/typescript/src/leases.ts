@@ -2,6 +2,7 @@
 
 import { now, sleepUntil } from "./clock.js";
 import { FolkmootError } from "./errors.js";
+import type { Handover } from "./handover.js";
 import { RELEASE_MS_MAX } from "./holders.js";
 import { DECISION_MS, type Nodes, request } from "./nodes.js";
 import { scope } from "./retry.js";
@@ -18,6 +19,8 @@ const STOP = 4 / 5;
 export class Lease {
   /** The further members of a release. */
   members: Record<string, unknown> = {};
+  /** The lease of a VM has none. */
+  handover?: Handover;
   /** The outcome of the handler, once it has ended, and whether its signal had aborted by then. */
   outcome?: PromiseSettledResult<any>;
   hasInterrupted = false;
@@ -72,7 +75,8 @@ export class Lease {
     return work.finally(() => renewals.abort());
   }
 
-  release(): Promise<unknown> {
+  async release(): Promise<unknown> {
+    if (this.handover && this.outcome) await this.keepDuring(this.handover.flush());
     return this.call("DELETE", Math.min(this.untilMs(1), RELEASE_MS_MAX), this.members);
   }
 
@@ -80,7 +84,7 @@ export class Lease {
   private call(method: string, totalMs: number, members: object, signal?: AbortSignal) {
     // Limit each attempt and each pause, so that there is time for further attempts.
     const timeoutMs = Math.min(this.nodes.timeoutMs, DECISION_MS, Math.max(totalMs / 4, 1_000));
-    const call = request(method, this.path, { body: { token: this.token, ...members } });
+    const call = request(method, this.path, { body: { token: this.token, ...members }, headers: this.handover?.headers });
     return this.nodes.insist(call, timeoutMs, signal, totalMs, this.lengthMs / 10);
   }
 

@@ -2,11 +2,13 @@
 
 import { now } from "./clock.js";
 import { LockLost, OutcomeUnknown, Refused, Unavailable, temporary } from "./errors.js";
+import { type Grant, Handover, WRITES_MAY_BE_MISSING } from "./handover.js";
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { Lease } from "./leases.js";
 import { DECISION_MS, type Nodes, WITHDRAWAL_WAIT_MS, randomHex, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { scope } from "./retry.js";
+import type { Writes } from "./writes.js";
 
 /** What differs between a lock and the right to run a VM. */
 export interface Kind {
@@ -45,8 +47,15 @@ export interface LockOptions {
   signal?: AbortSignal;
 }
 
-/** `token` is the fencing token. `signal` aborts if the lease is lost. Its reason is then a `LockLost`. */
-export type LockHandler<T> = (token: number, signal: AbortSignal) => T | Promise<T>;
+/**
+ * `token` is the fencing token. `signal` aborts if the lease is lost. Its reason is then a `LockLost`.
+ * Under a lock, the client reads what the earlier holders wrote, unless `writesMayBeMissing` is true.
+ */
+export type LockHandler<T> = (
+  token: number,
+  signal: AbortSignal,
+  grant: { writesMayBeMissing: boolean },
+) => T | Promise<T>;
 
 /** A lock of the cluster. `Client.lock` returns one. */
 export class Lock {
@@ -54,8 +63,10 @@ export class Lock {
   #name: string;
   #path: string;
   #kind: Kind;
+  #writes?: Writes;
 
-  constructor(nodes: Nodes, name: string, kind = LOCK) {
+  constructor(nodes: Nodes, name: string, writes?: Writes, kind = LOCK) {
+    this.#writes = writes;
     this.#nodes = nodes;
     this.#name = `the ${kind.noun} ${name}`;
     this.#path = kind.path(segment(name));
@@ -93,11 +104,16 @@ export class Lock {
     // A repeat can get the grant of the first attempt. A VM has no request id, and always starts with a renewal, which
     // also tells whether it must stay stopped.
     const asked = body.request ? now() : undefined;
-    const token = await this.#nodes.within(waitMs, stop, (limit) => this.#acquire(body, waitMs, limit));
-    const lease = this.#lease(body, token, asked);
+    const grant = await this.#nodes.within(waitMs, stop, (limit) => this.#acquire(body, waitMs, limit));
+    const lease = this.#lease(body, grant, asked);
+    const start = (signal: AbortSignal) => {
+      if (lease.handover) lease.handover.warns = false;
+      if (grant.writes_may_be_missing) this.#nodes.warn(`${this.#name}: ${WRITES_MAY_BE_MISSING}`);
+      return handler(grant.token, signal, { writesMayBeMissing: grant.writes_may_be_missing ?? true });
+    };
     try {
       const held = [...stillHeld(), { nodes: this.#nodes, path: this.#path, lease }];
-      const guard = () => lease.guard((signal) => handler(token, signal), stop);
+      const guard = () => lease.guard(start, stop);
       await (outer ? outer.run(held, guard) : guard());
       const { outcome } = lease;
       if (!outcome || (lease.isCancelled && lease.hasInterrupted)) {
@@ -111,7 +127,7 @@ export class Lock {
     }
   }
 
-  async #acquire(body: Body, waitMs: number, stop: AbortSignal): Promise<number> {
+  async #acquire(body: Body, waitMs: number, stop: AbortSignal): Promise<Grant> {
     const [deadline, nodes, { turnMsMax }] = [performance.now() + waitMs, this.#nodes, this.#kind];
     const untilDeadlineMs = () => Math.max(deadline - performance.now(), 0);
     let [node, retry, lateFailures, isUnsure] = [nodes.current, nodes.retry(stop), 0, false];
@@ -142,26 +158,30 @@ export class Lock {
     }
   }
 
-  async #ask(node: number, body: Body, waitMs: number, stop: AbortSignal): Promise<number> {
+  async #ask(node: number, body: Body, waitMs: number, stop: AbortSignal): Promise<Grant> {
     const call = request("POST", this.#path, { body: { ...body, wait_ms: waitMs } });
     call.undo = (grant) => this.#undo(body, grant);
     const timeoutMs = waitMs + Math.min(this.#nodes.timeoutMs, DECISION_MS);
-    return (await this.#nodes.sendWatched(node, call, undefined, timeoutMs, stop)).body.token;
+    return (await this.#nodes.sendWatched(node, call, undefined, timeoutMs, stop)).body;
   }
 
-  async #undo(body: Body, grant?: { token: number }): Promise<void> {
+  async #undo(body: Body, grant?: Grant): Promise<void> {
     if (!grant && body.request) {
       // Repeat the request whose answer was lost. If it has no grant, it leaves the queue after its short wait.
       const call = request("POST", this.#path, { body: { ...body, wait_ms: 1 } });
       grant = await this.#nodes.insist(call, RELEASE_MS_MAX / 4, undefined, RELEASE_MS_MAX).catch(() => {});
     }
-    if (grant) await this.#release(this.#lease(body, grant.token));
+    if (grant) await this.#release(this.#lease(body, grant));
   }
 
-  #lease({ lease_ms, worker }: Body, token: number, asked?: number): Lease {
+  #lease({ lease_ms, worker }: Body, grant: Grant, asked?: number): Lease {
+    const { token, writes_may_be_missing = false } = grant;
     const lease = new this.#kind.Lease(this.#nodes, this.#path, token, lease_ms, (why) => this.#lost(why), asked);
     // Without `supervisor`, the release would count as the word of a person, and free a VM with manual failover.
     if (worker !== undefined) lease.members = { worker, supervisor: true };
+    lease.handover = this.#writes && new Handover(this.#writes, grant);
+    // If the handler never starts, the warning is for the next holder.
+    if (lease.handover) lease.handover.warns = writes_may_be_missing;
     return lease;
   }
 

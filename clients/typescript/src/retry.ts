@@ -1,6 +1,7 @@
 // Decides when and where to try again.
 
 import { type FolkmootError, Refused, Untrusted, isFull, isLasting } from "./errors.js";
+import { merge } from "./token.js";
 
 /** One operation warns at most this often. */
 const WARNING_INTERVAL_MS = 30_000;
@@ -61,6 +62,8 @@ export class Retry {
 
 /** The clock of the data that a client has written or seen. A node without all that data answers `behind`. */
 export class Session {
+  /** Counts the times that the clock has failed to cover a write: it was forgotten, or an outcome was unknown. */
+  gaps = 0;
   private behindSince?: number;
 
   constructor(
@@ -72,6 +75,11 @@ export class Session {
   /** Returns a new session that starts with the same clock. */
   fork(): Session {
     return new Session(this.failoverWaitMs, this.warn, this.clock);
+  }
+
+  /** Adds the clock of an answer. It covers the clock `sent`, but not what other answers have added meanwhile. */
+  advance(sent: string | undefined, answered?: string | null): void {
+    if (answered) this.clock = this.clock && this.clock !== sent ? merge(answered, this.clock) : answered;
   }
 
   succeeded(clock?: string | null): void {
@@ -89,6 +97,7 @@ export class Session {
     if (performance.now() - this.behindSince < this.failoverWaitMs) return false;
     this.warn("no reachable node has the latest data of this client: continuing with older data");
     this.clock = this.behindSince = undefined;
+    this.gaps++;
     return true;
   }
 }

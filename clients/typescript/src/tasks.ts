@@ -2,6 +2,7 @@
 
 import { now } from "./clock.js";
 import { FolkmootError, Refused, Unavailable, temporary } from "./errors.js";
+import { Handover, WRITES_MAY_BE_MISSING } from "./handover.js";
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { stringify } from "./json.js";
 import { Lease } from "./leases.js";
@@ -16,7 +17,7 @@ const CLAIM_WAIT_MS_MAX = 30_000;
 const ERROR_LENGTH_MAX = 1_000;
 /** After SIGTERM, a handler has this time to finish. Docker kills a program after 10 s. */
 const FINISH_MS = 5_000;
-/** A worker that stops waits this long for the queued writes. */
+/** A worker that stops or fails waits this long for the queued writes. */
 const FLUSH_MS = 2_000;
 /** The stop of a service also ends the subprocesses of a handler. Its error can come this long before the stop. */
 const STOP_LAG_MS = 50;
@@ -52,6 +53,8 @@ export class Task<P = unknown> {
   readonly payload: P;
   readonly attempt: number;
   readonly token: number;
+  /** Unless this is true, the client reads what the task's creator and its earlier attempts wrote. */
+  readonly writesMayBeMissing: boolean;
   // These are hidden at run time too, so that a log of the task does not show the access token.
   #nodes: Nodes;
   #writes: Writes;
@@ -67,6 +70,9 @@ export class Task<P = unknown> {
     this.#path = `/v1/tasks/${segment(this.id)}`;
     const lost = (reason: string) => new Unavailable(reason);
     this.#lease = new Lease(nodes, `${this.#path}/claim`, this.token, leaseMs, lost, asked);
+    this.#lease.handover = new Handover(writes, claim);
+    this.writesMayBeMissing = claim.writes_may_be_missing ?? true;
+    if (claim.writes_may_be_missing) nodes.warn(`the task ${this.id}: ${WRITES_MAY_BE_MISSING}`);
   }
 
   /** Only `Queue` can call the static methods: the package exports `Task` as a type. */
@@ -122,6 +128,7 @@ export class Task<P = unknown> {
   }
 
   async #report(method: string, action: string, body: object, signal?: AbortSignal): Promise<void> {
+    if (action !== "complete") await this.#lease.keepDuring(this.#lease.handover!.flush(FLUSH_MS));
     await this.#call(method, action, body, signal);
     this.#isReported = true;
   }
@@ -129,7 +136,8 @@ export class Task<P = unknown> {
   #call(method: string, action: string, body: object, signal?: AbortSignal, totalMs?: number) {
     // A node that hangs must leave enough of the lease to ask another node.
     const timeoutMs = Math.min(this.#nodes.timeoutMs, Math.max(this.#lease.lengthMs / 4, 1_000));
-    const call = request(method, `${this.#path}/${action}`, { body });
+    const headers = action === "progress" ? {} : this.#lease.handover?.headers;
+    const call = request(method, `${this.#path}/${action}`, { body, headers });
     return this.#nodes.insist(call, timeoutMs, signal, totalMs, this.#lease.lengthMs / 10, totalMs === undefined);
   }
 }

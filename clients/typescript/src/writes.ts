@@ -34,7 +34,7 @@ export class Writes {
 
   constructor(
     private nodes: Nodes,
-    private session: Session,
+    readonly session: Session,
     queueMax: number,
   ) {
     this.backlog = new Backlog(queueMax);
@@ -59,10 +59,13 @@ export class Writes {
     this.isSending = true;
     while (this.backlog.length) {
       try {
+        const sent = this.session.clock;
         const answer = await this.deliver();
-        this.session.succeeded(answer.headers.get(CLOCK));
+        this.session.advance(sent, answer.headers.get(CLOCK));
+        this.session.succeeded();
         this.backlog.remove().resolve(answer.body);
       } catch (error) {
+        if (error instanceof OutcomeUnknown) this.session.gaps++;
         this.backlog.remove().reject(error);
       }
     }
@@ -78,6 +81,9 @@ export class Writes {
         await this.prepare(node);
         // Choose the write only now, because a more urgent one may have come meanwhile.
         const { request } = (this.backlog.sent = this.backlog.first());
+        // The voters do not recognise a repeat, and the later writes must not wait for the end of a partition. So this
+        // is not awaited here, and each error is final.
+        if (/[?&]durability=quorum(&|$)/.test(request.path)) return this.nodes.ask(request, this.session);
         const nonce = crypto.getRandomValues(new Uint32Array(2)).join("-");
         const headers = { ...request.headers, "folkmoot-write": `${this.ticket}:${++this.number}:${nonce}` };
         attempt = { node, request: { ...request, headers }, since: Date.now() };
