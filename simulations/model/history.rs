@@ -42,6 +42,8 @@ pub(crate) struct Fact {
     pub what: What,
     /// The writes that replaced or removed the fact.
     pub ended_by: Writes,
+    /// The writes that created the document which the fact is about.
+    pub creations: Writes,
 }
 
 #[derive(Clone, Debug)]
@@ -142,6 +144,12 @@ impl History {
         self.facts.iter().any(|fact| matches!(fact.what, What::Document) && fact.is_live(seen))
     }
 
+    /// The creations that no deletion has ended, or that a put has brought back.
+    pub(crate) fn creations(&self, seen: Writes) -> Writes {
+        let live = self.facts.iter().filter(|fact| matches!(fact.what, What::Document) && fact.is_live(seen));
+        live.fold(Writes::default(), |all, fact| all.union(fact.creations))
+    }
+
     /// All facts of these writes that concern the field, also those that have ended.
     pub(crate) fn of<'a>(&'a self, field: &'a Field, seen: Writes) -> impl Iterator<Item = &'a Fact> + Clone {
         let concerns = |fact: &Fact| field.is_named(fact.field) || (fact.field.is_empty() && fact.is_removal());
@@ -152,6 +160,16 @@ impl History {
 impl Fact {
     pub fn is_live(&self, seen: Writes) -> bool {
         seen.contains(self.write) && self.ended_by.0 & seen.0 == 0 && !self.is_removal()
+    }
+
+    /// "An edit belongs to the document that its node showed." True if none of these creations made that document.
+    pub fn is_lost(&self, creations: Writes) -> bool {
+        self.creations.0 & creations.0 == 0
+    }
+
+    /// "If more than four nodes have created it, an edit can lose against a deletion that has seen four."
+    pub fn may_be_lost(&self, creations: Writes) -> bool {
+        !self.is_lost(creations) && (self.creations.0 & !creations.0).count_ones() >= 4
     }
 
     pub fn is_removal(&self) -> bool {

@@ -22,16 +22,26 @@ impl<'a> Reader<'a> {
         self.history.of(self.field, self.seen)
     }
 
-    /// The facts that no write has ended, the latest first.
+    /// The facts that no write has ended, without those about a deleted document. The latest comes first.
     pub fn live(self) -> Vec<&'a Fact> {
-        let mut live = Vec::from_iter(self.all().filter(|fact| fact.is_live(self.seen)));
+        let creations = self.history.creations(self.seen);
+        let mut live = Vec::from_iter(self.all().filter(|fact| fact.is_live(self.seen) && !fact.is_lost(creations)));
         live.sort_by_key(|fact| std::cmp::Reverse(fact.rank()));
         live
     }
 
     /// The allowed results, before the default takes the place of a missing value.
     pub fn field(self) -> Vec<Outcome<'a>> {
-        self.place(self.field.kind, &self.live(), false)
+        let (live, creations) = (self.live(), self.history.creations(self.seen));
+        // "If the deletion has seen only some of the creations, edits of a field that build on each other can share
+        // their fate."
+        let mut lost = self.all().filter(|fact| fact.is_live(self.seen) && fact.is_lost(creations));
+        if lost.any(|lost| live.iter().any(|it| !it.is_concurrent(lost)))
+            || live.iter().any(|it| it.may_be_lost(creations))
+        {
+            return vec![Outcome { pattern: Pattern::Unspecified, siblings: Siblings::AtLeast(Vec::new()) }];
+        }
+        self.place(self.field.kind, &live, false)
     }
 
     fn place(self, kind: Kind, live: &[&'a Fact], in_key: bool) -> Vec<Outcome<'a>> {

@@ -49,7 +49,8 @@ impl History {
         self.origins.push(origin);
         let (seen, exists) = (origin.seen.with(number), shown.is_some());
         let shown = shown.map(|shown| shown.fields.clone()).unwrap_or_default();
-        let done = Writer { history: self, schema, number, origin, seen, exists, shown }.write(write);
+        let creations = if exists { self.creations(seen) } else { Writes::default().with(number) };
+        let done = Writer { history: self, schema, number, origin, seen, exists, creations, shown }.write(write);
         done.map(|()| number).inspect_err(|_| self.truncate(number))
     }
 }
@@ -67,6 +68,7 @@ struct Writer<'a> {
     seen: Writes,
     /// True if the document existed before this write.
     exists: bool,
+    creations: Writes,
     shown: Fields,
 }
 
@@ -104,8 +106,12 @@ impl<'a> Writer<'a> {
             self.state("", None, What::Document);
         }
         for field in &self.schema.0 {
-            match fields.iter().find(|(name, _)| field.is_named(name)) {
-                Some((_, value)) => self.assign(field, None, value, naming)?,
+            let new = fields.iter().find(|(name, _)| field.is_named(name)).map(|(_, value)| value);
+            if naming == Naming::Put || new != self.shown(field, None) {
+                self.end_lost_edits(field);
+            }
+            match new {
+                Some(value) => self.assign(field, None, value, naming)?,
                 // A field that the node does not show is no difference.
                 None if naming == Naming::Differences && self.shown(field, None).is_none() => {}
                 None if self.exists => self.unset(field)?,
@@ -116,6 +122,12 @@ impl<'a> Writer<'a> {
     }
 
     fn merge(&mut self, field: &Field, patch: &Json) -> Done {
+        // The manual does not say whether a patch that removes only missing keys is a write of the field.
+        let only_removes = patch.as_object().is_some_and(|keys| keys.values().all(Json::is_null));
+        let (reader, shown) = (self.reader(field), self.shown(field, None));
+        let has_lost_edits = reader.all().any(|fact| fact.is_live(self.seen) && fact.is_lost(self.creations));
+        require(!(has_lost_edits && only_removes && shown == Some(&merged(shown, patch))), Unspecified)?;
+        self.end_lost_edits(field);
         match patch {
             Json::Null => self.operate(field, None, &Verb::Unset),
             Json::Object(keys) if self.shows_map(field) => keys.iter().try_for_each(|(key, patch)| {
@@ -134,6 +146,7 @@ impl<'a> Writer<'a> {
         let mut names = step.path().split('/').skip(1);
         let (name, key) = (names.next().ok_or(Unspecified)?, names.next());
         let field = self.field(name)?;
+        self.end_lost_edits(field);
         let old = self.shown(field, None).cloned();
         let mut root = Json::from_iter(old.clone().map(|value| (name, value)));
         if let PatchStep::Move { from, to } = step {
@@ -164,6 +177,7 @@ impl<'a> Writer<'a> {
     }
 
     fn operate(&mut self, field: &Field, key: Option<&str>, verb: &Verb) -> Done {
+        self.end_lost_edits(field);
         let (kind, shown) = (kind_at(field, key), self.shown(field, key).cloned());
         let takes = |kinds: &[Kind], is_right: fn(&Json) -> bool| {
             require((kind == Kind::Undeclared || kinds.contains(&kind)) && shown.as_ref().is_none_or(is_right), Refused)
@@ -397,6 +411,12 @@ impl<'a> Writer<'a> {
         self.end(|fact| field.is_named(fact.field) && fact.shape(false) != shape);
     }
 
+    /// "A write of a field first removes its overruled edits."
+    fn end_lost_edits(&mut self, field: &Field) {
+        let creations = self.creations;
+        self.end(|fact| field.is_named(fact.field) && fact.is_lost(creations));
+    }
+
     fn field(&self, name: &str) -> Result<&'a Field, Rejection> {
         self.schema.field(name).ok_or(Unspecified)
     }
@@ -428,7 +448,8 @@ impl<'a> Writer<'a> {
 
     fn state(&mut self, field: &'static str, key: Option<&str>, what: What) {
         let (id, write, origin, key) = (self.history.facts.len(), self.number, self.origin, key.map(str::to_owned));
-        self.history.facts.push(Fact { id, write, origin, field, key, what, ended_by: Writes::default() });
+        let (ended_by, creations) = (Writes::default(), self.creations);
+        self.history.facts.push(Fact { id, write, origin, field, key, what, ended_by, creations });
     }
 
     /// "A removal takes away only what its node had seen."

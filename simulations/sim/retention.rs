@@ -121,7 +121,7 @@ impl Retention {
 
     /// A client has made these writes. `dot` is their last op.
     pub(super) fn on_written(&mut self, host: usize, writes: &[(Address, Write)], dot: GlobalDot, replica: &Replica) {
-        self.tallies.on_written(writes, dot);
+        self.tallies.on_written(writes, dot, replica);
         for (address, _) in writes.iter().filter(|(address, _)| address.collection() == SESSIONS) {
             let renewed = replica.state().document(address.as_str()).into_iter().flat_map(creations);
             let renewals = renewed.map(|creation| Renewal { host, dot, creation });
@@ -267,7 +267,8 @@ impl Retention {
             return Ok(());
         };
         let state = process.replica.state();
-        let lost = state.document(name).into_iter().flat_map(leftovers::of).flat_map(|cell| cell.valued());
+        let deleted = state.document(name).filter(|document| leftovers::is_deleted(document));
+        let lost = deleted.into_iter().flat_map(leftovers::of).flat_map(|cell| cell.valued());
         let mut writers = lost.filter_map(|entry| world.host_of(&state.replica_table().id(entry.dot.slot()).node));
         let is_owed = |writer: &usize| {
             let renewals = self.renewals.get(name).into_iter().flatten();
@@ -344,6 +345,7 @@ fn check_key(world: &World, host: usize, name: &str, record: &Document) -> Verdi
 /// Checks that the last write of a field is at least this old, by the true time.
 fn check_age(world: &World, host: usize, name: &str, document: &Document, field: &str, age_ms: u64) -> Verdict {
     let Some(process) = &world.hosts[host].process else { return Ok(()) };
+    let document = leftovers::without(document);
     let entries = document.cells_of(field).flat_map(|cell| cell.valued());
     let written_us =
         entries.filter_map(|entry| Some(world.ledger.op(process.shadow.slots().global(entry.dot))?.at_us)).max();

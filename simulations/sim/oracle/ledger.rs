@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use folkmoot_core::clock::{Dot, HybridTime, ReplicaId, Slot};
 use folkmoot_core::crdt::{FieldKind, Value, based};
-use folkmoot_core::document::{CellKey, CellRef, Document, exists};
+use folkmoot_core::document::{CellKey, CellRef, Document, exists, leftovers};
 use folkmoot_core::engine::{Replica, fingerprint};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -44,7 +44,7 @@ pub struct Version {
     pub has_ancestry: bool,
     /// True if the write created the document. Its writer did not see the values that a deletion left behind.
     pub creates: bool,
-    /// True if the field had a value of another type. The ledger does not know how such a value reads.
+    /// True if the field had a value of another type, or of an earlier document. The ledger does not know how it reads.
     pub converts: bool,
 }
 
@@ -156,7 +156,8 @@ impl Ledger {
                 let (has_ancestry, creates) = (based::has_ancestry(bytes), !copies.get(*document).is_some_and(exists));
                 let field = CellKey::decode(key)?.field;
                 let mut cells = copies.get(*document).into_iter().flat_map(|copy| copy.cells_of(field));
-                let converts = !creates && cells.any(|cell| cell.key != *key && cell.has_value());
+                let has_lost_edit = |cell| copies.get(*document).is_some_and(|copy| leftovers::are_in(copy, cell));
+                let converts = !creates && cells.any(|cell| cell.key != *key || has_lost_edit(cell));
                 Some(Box::new(Version { value: Value::decode(bytes).ok()?, has_ancestry, creates, converts }))
             });
             op.content = xxh3_64_with_seed(value.unwrap_or(b"-"), at.0 ^ cell ^ u64::from(value.is_some()));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use folkmoot_core::crdt::based::{ANCESTORS_MAX, VALUES_MAX};
 use folkmoot_core::crdt::{FieldKind, NoBase};
-use folkmoot_core::document::CellKey;
+use folkmoot_core::document::{CellKey, leftovers};
 use folkmoot_core::engine::Replica;
 use serde_json::Value as Json;
 
@@ -20,7 +20,7 @@ type Dots = BTreeSet<GlobalDot>;
 /// Checks the fields of a document that have siblings.
 pub fn check(name: &str, replica: &Replica, shadow: &Shadow, ledger: &Ledger, probes: &mut Probes) -> Verdict {
     let Some(document) = replica.state().document(name).filter(|_| !shadow.is_blind()) else { return Ok(()) };
-    let mut view = None;
+    let (document, mut view) = (leftovers::without(document), None);
     for cell in document.cells().filter(|cell| cell.valued().nth(1).is_some()) {
         let Some(key) = CellKey::decode(cell.key).filter(|key| key.tag == FieldKind::Contested.tag()) else { continue };
         let dots: Vec<GlobalDot> = cell.valued().map(|entry| shadow.slots().global(entry.dot)).collect();

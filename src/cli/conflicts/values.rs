@@ -95,7 +95,7 @@ impl Hosts {
 fn next_step(conflict: &Conflict) -> String {
     let id = word(conflict.id.get(..LISTED_ID_LEN).unwrap_or(&conflict.id));
     match conflict.class == Class::Deletion.name() {
-        true => format!("To bring the document back with the edit: folkmoot conflicts undo {id}"),
+        true => format!("To bring the document back with the edit, if its name is free: folkmoot conflicts undo {id}"),
         false => format!("To choose a value: folkmoot conflicts resolve {id} --choose NUMBER"),
     }
 }

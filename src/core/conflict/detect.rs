@@ -3,7 +3,7 @@
 //! | class | source |
 //! |---|---|
 //! | concurrent update | a contested register has siblings |
-//! | deletion | a deleted document has the [leftovers](crate::document::leftovers) of an edit |
+//! | deletion | a deleted document or its successor has the [leftovers](crate::document::leftovers) of an edit |
 //! | semantic, invariant | a rule of the schema does not hold |
 //! | contention | several documents have the same value in an exclusive field |
 //! | contradiction, duplicate, overlap | two statements of [`knowledge`] conflict, and there is no decision |
@@ -109,8 +109,11 @@ fn of_register(document: &str, view: &DocumentView, settlement: &Settlement, sib
 
 /// The conflict between the deletion of a document and the edits that lost against it. `None` if there are no edits.
 pub fn of_deletion(document: &str, lost: LostEdits) -> Option<Conflict> {
-    let LostEdits { edits, partial } = Some(lost).filter(|lost| !lost.edits.is_empty())?;
+    let LostEdits { edits, partial, has_successor } = Some(lost).filter(|lost| !lost.edits.is_empty())?;
     let mut cause = "a deletion won over a concurrent edit".to_owned();
+    if has_successor {
+        cause += ", and another document has the name now";
+    }
     if let Some(path) = partial.first() {
         let more = if partial.len() > 1 { format!(" and {} more", partial.len() - 1) } else { String::new() };
         cause += &format!(". `null` stands for an increment or a change of the deleted value in `{path}`{more}");

@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 pub use folkmoot_base::conflict::NoBase;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::creation::bare;
 use super::live::Live;
 use super::value::VALUE_BYTES_MAX;
 use crate::clock::ReplicaId;
@@ -40,7 +41,7 @@ const VERSION_HEADER: usize = 20;
 
 /// The value of an entry, without its ancestry.
 pub fn value(bytes: &[u8]) -> &[u8] {
-    own_version(bytes).map_or(bytes, |(own, _)| own.value)
+    own_version(bytes).map_or(bare(bytes), |(own, _)| own.value)
 }
 
 /// True if the bytes of an entry have an ancestry.
@@ -58,7 +59,7 @@ pub(super) fn envelope(value: &[u8], rest: &[u8]) -> Vec<u8> {
 
 /// The inverse of [`envelope`].
 pub(super) fn open_envelope(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let mut rest = bytes.strip_prefix(&[BASED])?;
+    let mut rest = bare(bytes).strip_prefix(&[BASED])?;
     Some((Version::read(&mut rest).filter(|own| own.depth == 0)?.value, rest))
 }
 
@@ -247,7 +248,7 @@ impl<'a> Ancestry<'a> {
 }
 
 fn own_version(bytes: &[u8]) -> Option<(Version<'_>, &[u8])> {
-    let mut rest = bytes.strip_prefix(&[BASED])?;
+    let mut rest = bare(bytes).strip_prefix(&[BASED])?;
     Some((Version::read(&mut rest).filter(|own| own.depth > 0 && !own.value.is_empty())?, rest))
 }
 

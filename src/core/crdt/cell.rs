@@ -20,7 +20,7 @@ pub const REMOVED_SHARES: u8 = 17;
 /// True if this encoded key has the tag [`REMOVED_SHARES`].
 #[inline]
 pub fn is_removed_shares(key: &[u8]) -> bool {
-    key.first().is_some_and(|len| key.get(1 + usize::from(*len)) == Some(&REMOVED_SHARES))
+    CellKey::tag_of(key) == Some(REMOVED_SHARES)
 }
 
 const ENTRY_HEADER: usize = 20;
@@ -51,6 +51,12 @@ impl<'a> CellKey<'a> {
         bytes.extend_from_slice(self.field.as_bytes());
         bytes.push(self.tag);
         bytes.extend_from_slice(self.sub);
+    }
+
+    /// The tag of an encoded key.
+    #[inline]
+    pub fn tag_of(key: &[u8]) -> Option<u8> {
+        key.get(1 + usize::from(*key.first()?)).copied()
     }
 
     /// Returns `None` if the bytes are not a cell key.
@@ -108,6 +114,15 @@ impl<'a> CellRef<'a> {
     #[inline]
     pub fn has_value(&self) -> bool {
         self.entries().any(|entry| entry.value.is_some())
+    }
+
+    /// Each entry, with a cell that has only this entry.
+    pub fn singles(self) -> impl Iterator<Item = (EntryRef<'a>, Self)> {
+        let mut rest = self.packed;
+        std::iter::from_fn(move || {
+            let (entry, tail) = EntryRef::split_from(rest)?;
+            Some((entry, Self { packed: rest.split_off(..rest.len() - tail.len())?, ..self }))
+        })
     }
 
     /// Entries with a value. Reads ignore all other entries.

@@ -3,6 +3,7 @@
 use smallvec::SmallVec;
 
 use super::cell::{CellRef, Lookup, PlannedOp};
+use super::creation;
 use crate::clock::{Dot, HybridTime, ReplicaId, ReplicaTable};
 
 /// A live entry that holds a value.
@@ -40,7 +41,7 @@ impl<'a> State<'a> {
     pub fn of(cell: CellRef<'a>, replica_table: &ReplicaTable) -> Self {
         let mut state = Self::default();
         for entry in cell.entries() {
-            match entry.value {
+            match entry.value.map(|value| creation::split(cell.key, value).1) {
                 Some(value) => {
                     let replica = *replica_table.id(entry.dot.slot());
                     state.live.push(Live { dot: entry.dot, replica, at: entry.at, value });

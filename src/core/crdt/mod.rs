@@ -27,6 +27,7 @@ pub mod based;
 pub mod cell;
 pub(crate) mod collaborative;
 pub mod counter;
+pub mod creation;
 pub(crate) mod difference;
 pub(crate) mod extreme;
 pub(crate) mod field;

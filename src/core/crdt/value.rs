@@ -9,6 +9,7 @@ use serde_json::Value as Json;
 
 use super::based;
 use super::counter::Assignment;
+use super::creation::bare;
 
 /// The maximum size of an encoded value, in bytes. A batch of a few such values still fits a frame.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -81,7 +82,7 @@ pub fn within_depth(json: &Json, levels: usize) -> bool {
 impl Value {
     /// True if these bytes encode the share of a counter.
     pub(crate) fn is_count(bytes: &[u8]) -> bool {
-        bytes.first() == Some(&COUNT)
+        bare(bytes).first() == Some(&COUNT)
     }
 
     /// True if these bytes encode an array.
@@ -129,8 +130,9 @@ impl Value {
         bytes
     }
 
-    /// The inverse of [`Self::encode`]. Accepts only the canonical form.
+    /// The inverse of [`Self::encode`]. Accepts only the canonical form, and skips the ids of an edit.
     pub fn decode(bytes: &[u8]) -> Result<Value, ValueError> {
+        let bytes = bare(bytes);
         if bytes.len() > VALUE_BYTES_MAX {
             return Err(ValueError::TooLong(bytes.len()));
         }

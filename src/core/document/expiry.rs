@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::codec::{Reader, Writer};
 use super::edit::PlannedOp;
+use super::leftovers;
 use super::packed::Document;
 use super::schema::Schema;
 use crate::crdt::cell::{CellRef, EntryRef, is_removed_shares};
@@ -68,11 +69,12 @@ pub fn ignore_fields(document: &mut Document, is_omitted: impl Fn(&str) -> bool)
 /// A hash of a field's entries. It leaves out the slots of the dots, because they differ between nodes.
 fn digest(document: &Document, field: &str) -> u64 {
     let cells = document.cells_of(field).filter(|cell| cell.key != MARK_KEY && !is_removed_shares(cell.key));
+    let creations = &leftovers::creations(document);
     let hashes = cells.flat_map(|cell| {
         let hash = move |entry: EntryRef<'_>| {
             xxh3_64_with_seed(&entry.at.0.to_le_bytes(), xxh3_64_with_seed(cell.key, entry.dot.seq()))
         };
-        cell.valued().map(hash)
+        cell.valued().filter(move |entry| !creations.is_lost(cell.key, entry)).map(hash)
     });
     hashes.fold(0, u64::wrapping_add)
 }

@@ -1,8 +1,10 @@
 //! The cells that outlive a deletion.
 //!
 //! A deletion removes the entries that its node has seen. The entries of a concurrent edit stay in the hidden document.
-//! These *leftovers* are replicated state, so all nodes find the same lost edits in them.
+//! These *leftovers* are replicated state, so all nodes find the same lost edits in them. If somebody has
+//! created the document again, the ids of [`creation`] tell them apart from the new entries.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value as Json};
@@ -14,8 +16,9 @@ use super::path;
 use super::schema::Schema;
 use super::view::{DocumentView, EXISTENCE_KEY, Sibling, print_dot};
 use crate::clock::{ReplicaTable, Slot};
-use crate::crdt::cell::{CellKey, CellRef, EntryRef, is_removed_shares};
+use crate::crdt::cell::{CellKey, CellRef, EntryRef, PlannedOp, is_removed_shares};
 use crate::crdt::collaborative::CHANGES;
+use crate::crdt::creation::{self, Creations};
 use crate::crdt::{FieldKind, Value, counter, map};
 
 /// True if no creation of the document is left. An expired document still has its creation.
@@ -23,11 +26,67 @@ pub fn is_deleted(document: &Document) -> bool {
     !document.cell(EXISTENCE_KEY).is_some_and(|cell| cell.has_value())
 }
 
-/// The cells of a deleted document that have a value. Expiry marks and records of removed increments are left out,
-/// because they are freed by other rules.
+/// The creations of a document that no deletion has removed.
+pub fn creations(document: &Document) -> Creations {
+    document.cell(EXISTENCE_KEY).map(Creations::of).unwrap_or_default()
+}
+
+/// The values of a deleted document, or those of its lost edits in its successor. Each comes as a cell of its own.
+/// Expiry marks and records of removed increments are left out, because they are freed by other rules.
 pub fn of(document: &Document) -> impl Iterator<Item = CellRef<'_>> {
-    let cells = is_deleted(document).then(|| document.live_cells()).into_iter().flatten();
-    cells.filter(|cell| cell.key != MARK_KEY && !is_removed_shares(cell.key))
+    let (is_deleted, creations) = (is_deleted(document), creations(document));
+    let cells = document.live_cells().filter(move |cell| match is_deleted {
+        true => cell.key != MARK_KEY && !is_removed_shares(cell.key),
+        false => creation::may_have_edits(*cell),
+    });
+    cells.flat_map(CellRef::singles).filter_map(move |(entry, cell)| {
+        (is_deleted && entry.value.is_some() || creations.is_lost(cell.key, &entry)).then_some(cell)
+    })
+}
+
+/// True if this cell has an edit of an earlier document with the same name.
+#[inline]
+pub fn are_in(document: &Document, cell: CellRef<'_>) -> bool {
+    creation::may_have_edits(cell) && {
+        let creations = creations(document);
+        cell.entries().any(|entry| creations.is_lost(cell.key, &entry))
+    }
+}
+
+/// The document without the edits of earlier documents with the same name.
+pub fn without(document: &Document) -> Cow<'_, Document> {
+    let (mut own, creations) = (Cow::Borrowed(document), creations(document));
+    for cell in document.live_cells().filter(|cell| cell.entries().any(|entry| creations.is_lost(cell.key, &entry))) {
+        let mut packed = Vec::new();
+        cell.entries().filter(|entry| !creations.is_lost(cell.key, entry)).for_each(|it| it.encode_into(&mut packed));
+        own.to_mut().put(cell.key, &packed);
+    }
+    own
+}
+
+/// Ties the ops of an edit to the document as it is now. Those of a creation or a plain put stay as they are.
+pub fn tie(collection: &str, document: &Document, ops: &mut [PlannedOp]) {
+    if !are_listed(collection) || ops.iter().any(|op| op.key == EXISTENCE_KEY) {
+        return;
+    }
+    let creations = creations(document);
+    for PlannedOp { key, value, .. } in ops {
+        if let Some(value) = value.as_mut().filter(|_| !is_removed_shares(key) && !is_of_host(collection, key)) {
+            value.splice(..0, creations.of_edit().as_flattened().iter().copied());
+        }
+    }
+}
+
+/// False for the collections that Folkmoot maintains itself. Their lost edits are no conflicts. They also count in a
+/// successor, because a worker or a mailbox that is created again stands for the same thing as before.
+pub(super) fn are_listed(collection: &str) -> bool {
+    collection == "vms" || collections::find(collection).is_none()
+}
+
+/// True for what a host reports about a VM. If it still runs a deleted one, the successor must show that.
+fn is_of_host(collection: &str, key: &[u8]) -> bool {
+    collection == "vms"
+        && CellKey::decode(key).is_some_and(|key| VM_FIELDS_OF_HOST.contains(&key.field) || key.field == "restarts")
 }
 
 /// The edits that lost against the deletion of a document.
@@ -37,17 +96,19 @@ pub struct LostEdits {
     pub edits: Vec<Sibling>,
     /// The paths whose change has no value without the deleted one, such as an increment. They are `null` in `edits`.
     pub partial: BTreeSet<String>,
+    /// True if another document has the name now.
+    pub has_successor: bool,
 }
 
 impl LostEdits {
-    /// Empty if the document is not deleted.
+    /// Empty if the document has no leftovers.
     pub fn of(collection: &str, document: &Document, schema: &Schema, replica_table: &ReplicaTable) -> Self {
         let mut by_replica = BTreeMap::<Slot, Vec<_>>::new();
         for (key, cell) in edited(collection, document, schema) {
             let written = cell.valued().filter(|entry| !counter::is_fold(cell.key, entry.value.unwrap_or_default()));
             written.for_each(|entry| by_replica.entry(entry.dot.slot()).or_default().push((key, entry)));
         }
-        let mut lost = Self::default();
+        let mut lost = Self { has_successor: !is_deleted(document), ..Self::default() };
         by_replica.values().for_each(|entries| lost.add(entries, schema, replica_table));
         lost.edits.sort_by(|a, b| (b.at, &b.dot).cmp(&(a.at, &a.dot)));
         lost
@@ -92,7 +153,8 @@ impl LostEdits {
 /// Makes the lost edits of `deleted` win in `past`, which is the same document without its deletion. Counters and texts
 /// stay as they are, because they contain the changes of both sides.
 pub fn prefer_edits(collection: &str, deleted: &Document, schema: &Schema, past: &mut Document) {
-    for (key, cell) in edited(collection, deleted, schema) {
+    for (key, single) in edited(collection, deleted, schema) {
+        let cell = deleted.cell(single.key).unwrap_or(single);
         let merges = is_collaborative(&key) || cell.valued().any(|entry| is_partial(&key, &entry));
         if !merges || past.cell(cell.key).is_none() {
             past.put(cell.key, cell.packed);
@@ -111,13 +173,10 @@ fn edited<'a>(
             None | Some(FieldKind::Existence | FieldKind::Quorum) => false,
             Some(_) => !is_collaborative(key) || key.sub.is_empty() || key.sub == CHANGES,
         };
-        let is_of_user = match collection {
-            "vms" => !VM_FIELDS_OF_HOST.contains(&key.field) && key.field != "restarts",
-            _ => collections::find(collection).is_none(),
-        };
-        is_value && is_of_user && schema.field(key.field).is_none_or(|field| field.ttl_ms.is_none())
+        is_value && schema.field(key.field).is_none_or(|field| field.ttl_ms.is_none())
     };
-    of(document).filter_map(move |cell| Some((CellKey::decode(cell.key).filter(is_edit)?, cell)))
+    let of_users = of(document).filter(move |cell| are_listed(collection) && !is_of_host(collection, cell.key));
+    of_users.filter_map(move |cell| Some((CellKey::decode(cell.key).filter(is_edit)?, cell)))
 }
 
 fn is_collaborative(key: &CellKey<'_>) -> bool {

@@ -18,17 +18,18 @@ use super::edit::{as_step, is_partial, is_set};
 use super::expiry::MARK_KEY;
 use super::field::{FieldPlan, Intent, Occasion};
 use super::kinds::{contested_cell, kinds_of};
+use super::leftovers;
 use super::packed::Document;
 use super::revision::Revision;
 use super::schema::{FIELDS_MAX, Schema, check_field_name};
 use super::view::{EXISTENCE_KEY, exists, for_each_field};
 use crate::clock::{Dot, ReplicaTable, Slot};
 use crate::crdt::based::Versioning;
-use crate::crdt::cell::{CellRef, is_removed_shares};
+use crate::crdt::cell::{CellKey, CellRef, is_removed_shares};
 use crate::crdt::field::continues_from;
 use crate::crdt::plan::Writer;
 use crate::crdt::text::TextEdit;
-use crate::crdt::{FieldKind, State, Value, counter};
+use crate::crdt::{FieldKind, State, Value, counter, creation};
 
 pub use super::edit::{Edit, PlanError, PlannedOp, Write};
 
@@ -45,6 +46,10 @@ pub struct Planner<'a> {
     /// If true, a put is an edit, and a removal leaves no copies of shares. This is for writes that are too large
     /// otherwise.
     pub saves_room: bool,
+    /// True if the write may store what version 0.3 cannot read.
+    pub is_gate_open: bool,
+    /// False if the document is known to have no [`leftovers`]. To look for them takes long in a large one.
+    pub may_have_leftovers: bool,
 }
 
 /// Appends the ops of `write` to `out`. A write that changes nothing has no ops. Each cell has at most one op, unless a
@@ -63,6 +68,9 @@ pub fn plan(
     }
     if let Some(document) = document {
         out[start..].iter_mut().for_each(|op| replace_tombstones(document, op));
+        if planner.is_gate_open {
+            leftovers::tie(planner.collection(), document, &mut out[start..]);
+        }
     }
     planned
 }
@@ -96,6 +104,48 @@ impl<'a> Planner<'a> {
         if !exists(document) {
             return self.create(document, write, out);
         }
+        let start = out.len();
+        if self.may_have_leftovers {
+            self.clear_lost_edits(document, write, out);
+        }
+        if out.len() == start {
+            return self.change(document, write, is_diff, out);
+        }
+        let mut draft = Draft::new(self.me, document);
+        draft.apply(&out[start..]);
+        self.change(&draft.document, write, is_diff, out)?;
+        draft.merge(start, out);
+        Ok(())
+    }
+
+    /// Removes the edits of an earlier document from the fields that `write` is about, so that no type builds on them.
+    fn clear_lost_edits(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) {
+        let fields: Option<BTreeSet<&str>> = match write {
+            // A reopened conflict replaces all entries anyway, and its ops must not be combined.
+            Write::Edits(edits) | Write::Upsert(edits) => {
+                Some(edits.iter().filter(|edit| !matches!(edit, Edit::Siblings { .. })).map(Edit::field).collect())
+            }
+            Write::Revision(revision) => Some(revision.fields.iter().map(|field| field.name.as_str()).collect()),
+            Write::Put(_) => None,
+            Write::Diff(_) | Write::Delete => return,
+        };
+        let is_written = |key: CellKey<'_>| fields.as_ref().is_none_or(|fields| fields.contains(key.field));
+        let cells = leftovers::of(document).chain(document.live_cells().filter(|cell| is_removed_shares(cell.key)));
+        let mut lost = Document::default();
+        for cell in cells.filter(|cell| CellKey::decode(cell.key).is_some_and(is_written)) {
+            lost.put(cell.key, &[lost.entries_of(cell.key), cell.packed].concat());
+        }
+        self.clear(&lost, |_| true, out);
+    }
+
+    /// Plans a write of a document that exists.
+    fn change(
+        self,
+        document: &Document,
+        write: &Write,
+        is_diff: bool,
+        out: &mut Vec<PlannedOp>,
+    ) -> Result<(), PlanError> {
         let mut plan = DocumentPlan { occasion: self.occasion(false), intent: Intent::Set, out };
         if is_diff {
             plan.intent = Intent::Update;
@@ -105,7 +155,7 @@ impl<'a> Planner<'a> {
                 DocumentPlan { intent: Intent::Update, ..plan }.make(document, fields)
             }
             Write::Put(fields) => {
-                self.write_existence(document, plan.out);
+                self.write_existence(document, leftovers::creations(document).passed_on(), plan.out);
                 DocumentPlan { intent: Intent::Put, ..plan }.make(document, fields)
             }
             Write::Edits(edits) | Write::Upsert(edits) => plan.edit_all(document, edits),
@@ -126,7 +176,11 @@ impl<'a> Planner<'a> {
             self.clear(document, |_| true, out);
         }
         let cleared = out.len() > start;
-        self.write_existence(document, out);
+        let existence = match self.is_gate_open && leftovers::are_listed(self.collection()) {
+            true => creation::begin(self.versioning.new_id(self.writer().id(), EXISTENCE_KEY)),
+            false => Value::Null.encode(),
+        };
+        self.write_existence(document, existence, out);
         let mut draft = Draft::new(self.me, document);
         if cleared {
             draft.apply(&out[start..]);
@@ -157,9 +211,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn write_existence(self, document: &Document, out: &mut Vec<PlannedOp>) {
+    fn write_existence(self, document: &Document, value: Vec<u8>, out: &mut Vec<PlannedOp>) {
         let state = document.cell(EXISTENCE_KEY).map(|cell| State::of(cell, self.replica_table)).unwrap_or_default();
-        out.push(state.replace(Value::Null.encode()).at(EXISTENCE_KEY.to_vec()));
+        out.push(state.replace(value).at(EXISTENCE_KEY.to_vec()));
     }
 
     /// A put usually names everything, and wins over a concurrent deletion.
@@ -185,8 +239,8 @@ impl<'a> Planner<'a> {
     }
 
     fn writer(self) -> Writer<'a> {
-        let Self { replica_table, me, versioning, saves_room, .. } = self;
-        Writer { replica_table, me, versioning, saves_room }
+        let Self { replica_table, me, versioning, saves_room, is_gate_open, .. } = self;
+        Writer { replica_table, me, versioning, saves_room, is_gate_open }
     }
 }
 

@@ -7,6 +7,7 @@ use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::expiry::is_expired;
+use super::leftovers;
 use super::packed::Document;
 use super::path;
 use super::reading::{self, in_use};
@@ -63,7 +64,8 @@ impl DocumentView {
         if !exists(document) {
             return None;
         }
-        let document = &*schema.gather(document);
+        let gathered = schema.gather(document);
+        let document = &*leftovers::without(&gathered);
         let (mut view, mut fields, mut seen) = (Self::default(), Vec::with_capacity(FIELDS_EXPECTED), Vec::new());
         let mut cells = document.live_cells().peekable();
         while let Some(cell) = cells.next() {
@@ -202,8 +204,12 @@ impl FieldValue {
         if name.is_empty() || name.len() > FIELD_BYTES_MAX {
             return Self::Missing;
         }
-        if let Some(value) = document.only_cell_of(name).and_then(|cell| single_value(cell, name)) {
+        let only_cell = document.only_cell_of(name).filter(|cell| !leftovers::are_in(document, *cell));
+        if let Some(value) = only_cell.and_then(|cell| single_value(cell, name)) {
             return Value::decode(value).map_or(Self::Missing, |value| Self::Plain(value.into_json()));
+        }
+        if document.cells_of(name).any(|cell| leftovers::are_in(document, cell)) {
+            return Self::stored(&leftovers::without(document), name, schema, replica_table);
         }
         let mut view = DocumentView::default();
         let value = view.read(name, &reading::cells(document, name, replica_table), schema, replica_table);

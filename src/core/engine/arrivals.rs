@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use super::hooks::Hooks;
 use crate::clock::{Clock, Dot, HybridTime, Slot};
 use crate::crdt::cell::is_removed_shares;
-use crate::document::{CellRef, Document};
+use crate::document::{CellRef, Document, leftovers};
 use crate::engine::{Mutant, Now};
 
 /// If ops of one replica arrive within this number of microseconds, they count as one arrival.
@@ -107,7 +107,9 @@ impl Arrivals {
 
     /// Returns the age of a field's newest write in ms, as this node measures it. `None` if the field has no value.
     pub fn age_ms(&self, document: &Document, field: &str, now: Now) -> Option<u64> {
-        let entries = document.cells_of(field).filter(|cell| !is_removed_shares(cell.key)).flat_map(|it| it.valued());
+        let creations = &leftovers::creations(document);
+        let cells = document.cells_of(field).filter(|cell| !is_removed_shares(cell.key));
+        let entries = cells.flat_map(|cell| cell.valued().filter(move |entry| !creations.is_lost(cell.key, entry)));
         entries.map(|entry| self.op_age_ms(entry.dot, entry.at, now)).min()
     }
 

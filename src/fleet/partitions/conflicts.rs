@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use folkmoot_core::clock::{Dot, HybridTime, ReplicaTable, Slot};
 use folkmoot_core::crdt::{FieldKind, Value, map};
 use folkmoot_core::document::view::{EXISTENCE_KEY, print_dot};
-use folkmoot_core::document::{CellKey, CellRef, Document, DocumentView, EntryRef, Schema, path};
+use folkmoot_core::document::{CellKey, CellRef, Document, DocumentView, EntryRef, Schema, leftovers, path};
 use serde_json::Value as Json;
 
 use super::Partition;
@@ -141,7 +141,7 @@ impl<'a> Split<'a> {
         use FieldKind::{Contested, Flag, Fww, Lww, Mv};
         let Some(view) = DocumentView::of(document, schema, self.replica_table) else { return Vec::new() };
         let mut registers: BTreeMap<Register, Vec<SideWrite>> = BTreeMap::new();
-        for cell in document.cells() {
+        for cell in leftovers::without(document).cells() {
             let Some((register, kind)) = Register::of(&cell) else { continue };
             let register = register.current(schema);
             let siblings = view.siblings.get(&register.name());

@@ -44,3 +44,38 @@ async fn a_lost_edit_is_listed_and_an_undo_brings_the_document_back_with_it() {
     let expected = json!({ "image": "v2", "owner": "bob", "hits": 17, "body": "one two end" });
     assert_eq!(world.http(EAST).fields("apps/old").await, expected);
 }
+
+#[tokio::test]
+async fn a_lost_edit_stays_out_of_the_next_document_with_the_name() {
+    let mut world = ConflictCluster::start().await;
+    world.schema("desks", SCHEMA).await;
+    world.http(WEST).put("desks/1", json!({ "user": "ann", "beat": 1 })).await.ok();
+    world.cut().await;
+
+    let bob = json!({ "user": "bob" });
+    world.http(WEST).delete("desks/1").await.ok();
+    world.http(WEST).put("desks/1", bob.clone()).await.ok();
+    next_millisecond().await;
+    merge(world.http(EAST), "desks/1", json!({ "user": "anne", "role": "admin", "beat": 2 })).await;
+    world.http(EAST).incr("desks/1", "hits", 5).await.ok();
+    world.heal().await;
+
+    let conflict = world.conflict("desks/1").await;
+    assert_eq!([&conflict["class"], &conflict["status"]], ["deletion", "settled"]);
+    assert_eq!(values(&conflict["siblings"]), [&json!({ "user": "anne", "role": "admin", "hits": null })]);
+    world.0[1].stop().await;
+    world.0.restart(1).await;
+    assert_eq!(listed(world.http(1), "").await, std::slice::from_ref(&conflict));
+    for node in 0..3 {
+        assert_eq!(world.http(node).fields("desks/1").await, bob);
+        let admins = world.http(node).get("/v1/docs/desks?where=role%3D%3D%22admin%22").await.ok();
+        assert_eq!(admins["items"], json!([]));
+    }
+    assert!(world.cli(&["conflicts", "undo", "desks/1"]).await.failed(1).contains("another document has its name"));
+
+    world.http(EAST).incr("desks/1", "hits", 1).await.ok();
+    assert_eq!(world.reads("desks/1", "hits").await, 1);
+    assert_eq!(values(&world.conflict("desks/1").await["siblings"]), [&json!({ "user": "anne", "role": "admin" })]);
+    world.http(EAST).put("desks/1", bob).await.ok();
+    assert!(world.conflicts_of("desks/1").await.is_empty());
+}

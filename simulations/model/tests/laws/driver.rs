@@ -79,6 +79,8 @@ impl Replica {
             versioning,
             drafts,
             saves_room: false,
+            is_gate_open: true,
+            may_have_leftovers: true,
         };
         let mut ops = Ops { first: Dot::new(self.me, self.seq + 1), time, ops: Vec::new() };
         plan(Some(&self.document), planner, &write, &mut ops.ops).map_err(|error| error.to_string())?;

@@ -133,3 +133,13 @@ fn letters_must_keep_the_order_that_their_writers_saw() {
     story().gives(json!("axyb"), &[], json!("abxy"));
     story().gives(json!("ayxb"), &[], json!("axb"));
 }
+
+#[test]
+fn an_edit_stays_out_of_a_document_that_is_created_again() {
+    let created = |kind, old, new: Json| {
+        Story::of(kind, old).write(0, Write::Delete, Json::Null).write(0, Write::Put(document(&new).fields), new)
+    };
+    created(Kind::Lww, json!("ann"), json!("bob")).set(1, json!("cy")).gives(json!("bob"), &[], json!("cy"));
+    let counted = created(Kind::Pncounter, json!(100), json!(0)).write(1, op(Verb::Incr(4)), json!(104));
+    counted.gives(json!(0), &[], json!(4));
+}

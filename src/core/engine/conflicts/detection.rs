@@ -232,7 +232,10 @@ impl<'a> Documents<'a> {
             }
         }
         suggest(self.schemas.advisor().map(Arc::as_ref), &mut found);
-        let bytes = document.filter(|_| has_siblings).map_or(0, Document::bytes) as u64;
+        let deletion = document.and_then(|document| self.detect_deletion(name, document));
+        let is_slow = has_siblings || deletion.is_some();
+        found.extend(deletion);
+        let bytes = document.filter(|_| is_slow).map_or(0, Document::bytes) as u64;
         Detection {
             settlements,
             steps: spent.steps() + STEPS_PER_BYTE * bytes,
@@ -240,10 +243,16 @@ impl<'a> Documents<'a> {
         }
     }
 
-    fn detect_in_hidden(&self, name: &str, document: &Document) -> Detection {
+    fn detect_deletion(&self, name: &str, document: &Document) -> Option<Conflict> {
         let collection = collection_of(name);
-        let lost = LostEdits::of(collection, document, self.schemas.of(collection).0, self.state.replica_table());
-        let conflicts = of_deletion(name, lost).into_iter().map(Arc::new).collect();
+        of_deletion(
+            name,
+            LostEdits::of(collection, document, self.schemas.of(collection).0, self.state.replica_table()),
+        )
+    }
+
+    fn detect_in_hidden(&self, name: &str, document: &Document) -> Detection {
+        let conflicts = self.detect_deletion(name, document).into_iter().map(Arc::new).collect();
         Detection { conflicts, steps: STEPS_PER_BYTE * document.live_bytes() as u64, ..Detection::default() }
     }
 

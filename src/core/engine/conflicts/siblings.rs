@@ -13,7 +13,7 @@ use crate::crdt::{FieldKind, Live, State, Value, json, map};
 use crate::document::address::collection_of;
 use crate::document::collections::{MAILBOXES, REPEATS};
 use crate::document::view::print_dot;
-use crate::document::{CellKey, EntryRef, Sibling, path, reading};
+use crate::document::{CellKey, EntryRef, Sibling, leftovers, path, reading};
 use crate::engine::state::NewSibling;
 use crate::engine::{Mutant, Now};
 use crate::history::ledger::Entry;
@@ -214,7 +214,8 @@ impl<'a> Documents<'a> {
         let value =
             |entry: &EntryRef<'_>| entry.value.and_then(|bytes| Value::decode(bytes).ok()).unwrap_or(Value::Null);
         let by_value = |a: &EntryRef<'_>, b: &EntryRef<'_>| Value::compare(&value(a), &value(b));
-        let entries = cells.flat_map(|cell| cell.valued());
+        let creations = &leftovers::creations(document);
+        let entries = cells.flat_map(|cell| cell.valued().filter(move |entry| !creations.is_lost(cell.key, entry)));
         let shown = match kind {
             // Readers see a merge of the versions, and the ledger has only those that the merge lacks.
             FieldKind::Json => None,

@@ -188,7 +188,7 @@ fn an_edit_of_a_removed_text_goes_to_the_ledger_and_equal_values_do_not() {
     world.put(0, "notes/1", json!({ "body": "old secret" }));
     world.settle();
     world.partition(&[0], &[1]);
-    world.write(0, "notes/1", Write::Delete);
+    world.edit(0, "notes/1", Edit::Unset { field: "body".into() });
     world.put(0, "notes/1", json!({ "body": "new note" }));
     world.edit(1, "notes/1", Edit::Splice { field: "body".into(), at: 0, delete: 0, insert: "!".into() });
     (0..2).for_each(|node| world.put(node, "notes/2", json!({ "state": "open" })));

@@ -68,6 +68,12 @@ impl Members {
         level <= self.gate.opened.max(ASSUMED_LEVEL)
     }
 
+    /// True if the gate is open for this version, and no present member is older. A new form of ordinary values waits
+    /// for this, because an older member would show documents without them.
+    pub fn are_all_upgraded(&self) -> bool {
+        self.is_gate_open(FEATURE_LEVEL) && self.gate.outdated.is_empty()
+    }
+
     /// The present members that run an older version, in the order of their ids.
     pub fn outdated(&self) -> impl Iterator<Item = NodeId> {
         self.gate.outdated.iter().copied()

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::State;
 use crate::clock::{Dot, HybridTime};
 use crate::crdt::collaborative::generations;
-use crate::crdt::{FieldKind, based, map};
+use crate::crdt::{FieldKind, based, creation, map};
 use crate::document::kinds::{KindRelation, kind_relation};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellKey, CellRef, Document, path};
@@ -221,7 +221,7 @@ impl State {
 
 /// True if all entries with a value have the same bytes.
 fn is_unanimous(cell: CellRef<'_>) -> bool {
-    let mut values = cell.entries().filter_map(|entry| entry.value);
+    let mut values = cell.entries().filter_map(|entry| entry.value).map(creation::bare);
     values.next().is_none_or(|first| values.all(|value| value == first))
 }
 

@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::State;
+use super::{State, Stored};
 use crate::crdt::cell::is_removed_shares;
-use crate::document::{Document, leftovers};
+use crate::crdt::creation::Creations;
+use crate::document::view::EXISTENCE_KEY;
+use crate::document::{CellRef, Document, leftovers};
 
-/// The time since which a deleted document has had leftovers on this node.
+/// The time since which a document has had leftovers on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deleted {
     /// They were in the store at the start.
@@ -39,6 +41,19 @@ impl Leftovers {
     /// Rises whenever a document gets leftovers or a record of removed increments.
     pub fn changes(&self) -> u64 {
         self.changes
+    }
+
+    /// False if the document has no leftovers, even after the changes that are not sifted yet.
+    pub fn may_be_in(&self, name: &str) -> bool {
+        !self.unsifted.is_empty() || self.since(name).is_some()
+    }
+
+    /// True if this change of a cell can give its document edits of a predecessor, or take them away.
+    pub(super) fn may_change(&self, stored: &Stored, old: CellRef<'_>, new: CellRef<'_>) -> bool {
+        if new.key == EXISTENCE_KEY {
+            return old.has_value() && Creations::of(old) != Creations::of(new);
+        }
+        leftovers::are_in(&stored.document, new) || self.has(&stored.name) && leftovers::are_in(&stored.document, old)
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
@@ -68,7 +83,7 @@ impl State {
         !self.leftovers.unsifted.is_empty()
     }
 
-    /// Looks at the queued documents. Returns the deleted ones that have leftovers.
+    /// Looks at the queued documents. Returns those that have leftovers.
     pub(in crate::engine) fn sift_leftovers(&mut self, now: Deleted) -> Vec<Arc<str>> {
         let mut deleted = Vec::new();
         for name in std::mem::take(&mut self.leftovers.unsifted) {

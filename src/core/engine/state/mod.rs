@@ -308,15 +308,15 @@ impl State {
     pub(super) fn adopt(&mut self, name: &str, document: Document) {
         let at = self.find_or_create(name);
         let empty = Document::default();
-        let mut has_removed_shares = false;
+        let mut has_hidden = false;
         for cell in document.cells() {
             self.account(at, cell.key, empty.entries_of(cell.key), cell.packed);
-            has_removed_shares |= is_removed_shares(cell.key);
+            has_hidden |= is_removed_shares(cell.key) || crate::document::leftovers::are_in(&document, cell);
         }
         let mixed = possible_kind_conflicts(&document);
         self.stored[at as usize].document = document;
         self.note_visibility(at, EXISTENCE_KEY);
-        if has_removed_shares || !self.stored[at as usize].visible {
+        if has_hidden || !self.stored[at as usize].visible {
             self.queue_for_sifting(at);
         }
         mixed.iter().for_each(|key| self.note_kinds(at, key, true));
@@ -344,6 +344,10 @@ impl State {
             self.put_cell(at, position, key, &new);
             self.note_kinds(at, key, gained);
             self.note_generations(at, key, new.len() < old.len());
+            if self.leftovers.may_change(self.stored(at), CellRef { key, packed: &old }, CellRef { key, packed: &new })
+            {
+                self.queue_for_sifting(at);
+            }
             self.queue_for_detection(at);
         }
         (self.scratch_old, self.scratch) = (old, new);

@@ -4,6 +4,7 @@
 
 use super::WriteError;
 use crate::crdt::cell::is_removed_shares;
+use crate::crdt::creation;
 use crate::document::collections::{self, MAILBOXES, Property};
 use crate::document::{Address, PlannedOp};
 use crate::engine::state::State;
@@ -42,5 +43,6 @@ fn is_essential(address: &Address, state: &State) -> bool {
 }
 
 fn size(key: &[u8], value: &[u8]) -> usize {
-    key.len() + value.len().max(VALUE_BYTES_MIN)
+    // The ids of an edit do not count, so that it can replace a value of the same size.
+    key.len() + creation::split(key, value).1.len().max(VALUE_BYTES_MIN)
 }

@@ -52,6 +52,11 @@ impl Conflicts {
         let (name, collection) = (address.as_str(), address.collection());
         let lacks = |what: &str| refusal(conflict, &format!("{what}. Ask another node, or use `folkmoot put`"));
         let deleted = self.node.inner.replica.read_intact()?.state().document(name).cloned().unwrap_or_default();
+        if !leftovers::is_deleted(&deleted) {
+            let cause =
+                "another document has its name now. If the edit suits that one, repeat it with `folkmoot patch`";
+            return Err(refusal(conflict, cause));
+        }
         let stamps = || leftovers::of(&deleted).flat_map(|cell| cell.valued()).map(|entry| entry.at);
         let (from, until) = (stamps().min().unwrap_or(HybridTime(0)), stamps().max().unwrap_or(HybridTime(0)));
         let view = self.node.history().view(&Selection::document(name), from).await;

@@ -180,7 +180,13 @@ impl Matrix {
     fn set_row(&self, (name, _): &Copied, reader: &Reader<'_>, Progress { rule_changes, round, .. }: Progress) {
         // A new schema can change the value of the same cells.
         let seed = rule_changes.unwrap_or_default();
-        let version = Some(reader.cells_of(&self.field).fold(seed, |hash, cell| xxh3_64_with_seed(cell.packed, hash)));
+        // The existence cell, which has no name, says which edits count.
+        let version = Some(
+            reader
+                .cells_of("")
+                .chain(reader.cells_of(&self.field))
+                .fold(seed, |hash, cell| xxh3_64_with_seed(cell.packed, hash)),
+        );
         if let Some(row) = self.rows.write().get_mut(name).filter(|row| row.version == version) {
             row.round = round;
             return;

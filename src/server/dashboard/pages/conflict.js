@@ -59,7 +59,7 @@ function deletion({ id, document, status, cause, siblings }) {
   return html`<div class="card">
       <h2>${document} ${badge(status)}</h2>
       <p>Cause: ${prose(cause)}</p>
-      <p>To bring the document back with the edit, run ${code(`folkmoot conflicts undo ${id}`)}.</p>
+      <p>If its name is free, ${code(`folkmoot conflicts undo ${id}`)} brings the document back with the edit.</p>
     </div>
     <div class="siblings">${siblings.map(({ dot, replica, at, value }) => html`<div class="card" key=${dot}>
       <div class="card-head"><h3>${nameOf(replica)} wrote</h3><span class="muted">${exactTime(at)}</span></div>

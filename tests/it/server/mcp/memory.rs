@@ -98,7 +98,8 @@ async fn a_deletion_spares_a_creation_that_it_has_not_seen() {
 
     cluster.heal().await;
     cluster.agree().await;
-    let expected = json!([entity("ada", &["new"]), entity("bob", &["new", "late"])]);
+    // The late observation was about the Bob who is deleted.
+    let expected = json!([entity("ada", &["new"]), entity("bob", &["new"])]);
     assert_eq!(call(east, "read_graph", json!({})).await["entities"], expected);
 }
 

@@ -1,0 +1,140 @@
+//! Ties an edit to the document that it was made for, so that it stays out of a later one with the same name.
+//!
+//! Each creation of a document has an id, which its existence entry stores. A plain put passes on the ids of the
+//! entries that it replaces. Each value of an edit begins with the ids that its writer saw, and the edit is *lost*
+//! while the document has none of them. The values of a creation or a put need no ids, because a deletion that removes
+//! their existence entry has seen them too.
+//!
+//! Version 0.3 wrote no ids. Its edits count in any document, and any edit counts in a document that it has put.
+//!
+//! ```text
+//! entry   id… | value
+//! id      bits: 11 | hash 22       no kind of value, and no Automerge chunk, begins with these two bits
+//! ```
+
+use smallvec::SmallVec;
+
+use super::cell::{CellKey, CellRef, EntryRef};
+use super::kind::FieldKind;
+use super::value::Value;
+
+/// Two creations have the same id once in four million times. Their edits then merge.
+type Id = [u8; 3];
+
+const ID_BITS: u8 = 0b1100_0000;
+/// An edit names at most this many concurrent creations. It loses against a deletion that has seen those.
+const EDIT_IDS_MAX: usize = 4;
+/// A put that would pass on more ids stores none, so that no edit is lost without a deletion.
+const PUT_IDS_MAX: usize = 1_024;
+
+#[inline]
+fn may_have_ids(value: &[u8]) -> bool {
+    value.first().is_some_and(|first| *first >= ID_BITS)
+}
+
+/// An encoded [`Value`] without its ids.
+#[inline]
+pub fn bare(mut value: &[u8]) -> &[u8] {
+    while let [ID_BITS..=u8::MAX, _, _, rest @ ..] = value {
+        value = rest;
+    }
+    value
+}
+
+/// Splits an entry of the cell with this key into its ids and its value.
+#[inline]
+pub fn split<'a>(key: &[u8], value: &'a [u8]) -> (&'a [Id], &'a [u8]) {
+    if !may_have_ids(value) {
+        return (&[], value);
+    }
+    // Decisions and elements of sets can begin with any byte. The former have no ids, and the latter are whole words.
+    let len = match CellKey::tag_of(key).and_then(FieldKind::from_tag) {
+        Some(FieldKind::Quorum) => 0,
+        Some(kind) if kind.is_set() => (0..=value.len()).step_by(3).find(|len| len % 8 == value.len() % 8).unwrap_or(0),
+        _ => value.len() - bare(value).len(),
+    };
+    (value[..len].as_chunks().0, &value[len..])
+}
+
+/// The existence entry of a new document.
+pub fn begin(hash: u64) -> Vec<u8> {
+    let [first, second, third, ..] = hash.to_le_bytes();
+    let mut value = vec![first | ID_BITS, second, third];
+    Value::Null.encode_into(&mut value);
+    value
+}
+
+/// The creations of a document that no deletion has removed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Creations {
+    /// Sorted.
+    ids: SmallVec<[Id; EDIT_IDS_MAX]>,
+    /// True if an existence entry has no ids.
+    has_unknown: bool,
+}
+
+impl Creations {
+    /// Reads the existence cell of a document.
+    pub fn of(existence: CellRef<'_>) -> Self {
+        let mut all = Self::default();
+        for (ids, _) in existence.entries().filter_map(|entry| Some(split(existence.key, entry.value?))) {
+            all.has_unknown |= ids.is_empty();
+            all.ids.extend_from_slice(ids);
+        }
+        if all.ids.len() > 1 {
+            all.ids.sort_unstable();
+            all.ids.dedup();
+        }
+        all
+    }
+
+    /// The existence entry of a plain put.
+    pub fn passed_on(&self) -> Vec<u8> {
+        let ids = if self.has_unknown || self.ids.len() > PUT_IDS_MAX { &[] } else { self.ids.as_flattened() };
+        let mut value = ids.to_vec();
+        Value::Null.encode_into(&mut value);
+        value
+    }
+
+    /// The ids with which the values of an edit begin.
+    pub fn of_edit(&self) -> &[Id] {
+        if self.ids.is_empty() { &[[ID_BITS, 0, 0]] } else { &self.ids[..self.ids.len().min(EDIT_IDS_MAX)] }
+    }
+
+    /// True if an edit with these ids was made for another document of this name.
+    pub fn exclude(&self, ids: &[Id]) -> bool {
+        let are_known = !ids.is_empty() && !self.ids.is_empty() && !self.has_unknown;
+        are_known && !ids.iter().any(|id| self.ids.contains(id))
+    }
+
+    /// Like [`Creations::exclude`], for an entry of the cell with this key.
+    #[inline]
+    pub fn is_lost(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
+        entry.value.is_some_and(|value| may_have_ids(value) && self.exclude(split(key, value).0))
+    }
+}
+
+/// False if no entry of the cell can be lost. This check is fast.
+#[inline]
+pub fn may_have_edits(cell: CellRef<'_>) -> bool {
+    cell.entries().any(|entry| entry.value.is_some_and(may_have_ids))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_are_found_before_values_that_look_like_ids() {
+        let key = |kind: FieldKind| CellKey { field: "f", tag: kind.tag(), sub: b"" }.encode();
+        for count in 0..=EDIT_IDS_MAX {
+            let ids = vec![[0xff; 3]; count];
+            for (kind, value) in
+                [(FieldKind::OrSet, vec![]), (FieldKind::OrSet, vec![0xff; 16]), (FieldKind::Lww, vec![2, 0xff])]
+            {
+                assert_eq!(split(&key(kind), &[ids.as_flattened(), &value].concat()), (&ids[..], &value[..]));
+            }
+        }
+        assert_eq!(split(&key(FieldKind::Quorum), &[0xff; 9]).1, [0xff; 9]);
+    }
+}
