@@ -76,7 +76,9 @@ impl Action {
 }
 
 const TEXT_EDITS: usize = 6;
-const JSON_EDITS: usize = 16;
+const JSON_EDITS: usize = 18;
+/// The edit that adds an element whose name is the same for all clients.
+const SHARED_NAME: usize = 17;
 
 impl Usage {
     /// Everything that clients do with such a field, by every route.
@@ -259,6 +261,7 @@ impl Client {
                     .map(|at| vec![PatchStep::Remove(format!("{path}/{at}"))]),
             },
             _ if usage.kind == Kind::Text => self.edit_text(change, old.map_or(Some(""), Json::as_str)?, path)?,
+            Change::Edit(SHARED_NAME) if old?["u"].as_array()?.iter().any(|user| user["name"] == "=") => return None,
             _ => {
                 let mut value = old?.clone();
                 let letter = self.letter();
@@ -356,6 +359,8 @@ fn edit_object(change: Change, kind: Kind, path: &str, letter: &str) -> Vec<Patc
         Change::Edit(13) => PatchStep::Add(at("u/1"), user(letter)),
         // These lists keep their length, so a comparison by position goes wrong.
         Change::Edit(14) => return vec![PatchStep::Remove(at("u/0")), PatchStep::Add(at("u/-"), user(letter))],
+        Change::Edit(16) => PatchStep::Move { from: at("u/1"), to: at("u/0") },
+        Change::Edit(SHARED_NAME) => PatchStep::Add(at("u/1"), json!({"name": "=", "role": letter})),
         Change::Edit(_) => return vec![PatchStep::Remove(at("l/0")), PatchStep::Add(at("l/-"), json!(letter))],
         _ => PatchStep::Add(at("l/-"), json!("=")),
     }]

@@ -55,6 +55,8 @@ pub(crate) enum Siblings {
     Exactly(Vec<Json>),
     /// These values are listed, unless readers see them.
     AtLeast(Vec<Json>),
+    /// Some values are listed.
+    Some,
 }
 
 impl History {
@@ -136,6 +138,7 @@ impl<'a> Outcome<'a> {
                 all.iter().all(|it| listed.contains(it)) && listed.iter().all(|it| all.contains(it))
             }
             Siblings::AtLeast(all) => all.iter().all(|it| listed.contains(it) || Some(it) == value),
+            Siblings::Some => !listed.is_empty(),
         })
     }
 }
@@ -161,6 +164,7 @@ impl fmt::Display for Outcome<'_> {
         match &self.siblings {
             Siblings::Exactly(all) if !all.is_empty() => write!(f, " with the siblings {}", json!(all)),
             Siblings::AtLeast(all) if !all.is_empty() => write!(f, " with at least the siblings {}", json!(all)),
+            Siblings::Some => f.write_str(" with siblings"),
             _ => Ok(()),
         }
     }

@@ -7,7 +7,7 @@ use crate::judge::{Document, Outcome, Pattern};
 use crate::read::{Reader, fits, is_missing};
 use crate::resolve::compare;
 use crate::schema::{Field, Kind, Schema};
-use crate::tree::{Comparison, Edit, Tree, hash};
+use crate::tree::{Comparison, Edit, Tree, hash, names_a_value};
 use crate::write::{Fields, PatchStep, Verb, Write, merged, spliced};
 
 /// Why a write is not in the history.
@@ -24,15 +24,17 @@ use Rejection::{Refused, Unspecified};
 type Done = Result<(), Rejection>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Naming {
+enum Naming<'a> {
     /// A plain put, or a write that creates the document.
     Put,
     /// A patch or an operation with a whole value.
     Whole,
     /// Only what differs from the shown value.
     Differences,
-    /// A splice, or a step of a JSON Patch inside a `json` field.
-    Part { in_place: bool },
+    /// A merge patch of a `json` field.
+    Keys(&'a Json),
+    /// A splice, or a step of a JSON Patch inside a `json` field. `named` has its value below its path.
+    Part { named: &'a Json, moved: Option<&'a Json> },
 }
 
 impl History {
@@ -48,9 +50,11 @@ impl History {
         require(number < WRITES_MAX, Unspecified)?;
         self.origins.push(origin);
         let (seen, exists) = (origin.seen.with(number), shown.is_some());
+        let contested = shown.iter().flat_map(|shown| shown.siblings.keys()).map(|(field, _)| field.clone()).collect();
         let shown = shown.map(|shown| shown.fields.clone()).unwrap_or_default();
         let creations = if exists { self.creations(seen) } else { Writes::default().with(number) };
-        let done = Writer { history: self, schema, number, origin, seen, exists, creations, shown }.write(write);
+        let done =
+            Writer { history: self, schema, number, origin, seen, exists, creations, shown, contested }.write(write);
         done.map(|()| number).inspect_err(|_| self.truncate(number))
     }
 }
@@ -70,6 +74,8 @@ struct Writer<'a> {
     exists: bool,
     creations: Writes,
     shown: Fields,
+    /// The fields that have siblings.
+    contested: Vec<String>,
 }
 
 impl<'a> Writer<'a> {
@@ -99,7 +105,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn put(&mut self, fields: &Fields, naming: Naming) -> Done {
+    fn put(&mut self, fields: &Fields, naming: Naming<'_>) -> Done {
         fields.keys().try_for_each(|name| self.field(name).map(drop))?;
         if naming == Naming::Put {
             self.end(|fact| matches!(fact.what, What::Document));
@@ -138,6 +144,9 @@ impl<'a> Writer<'a> {
             Json::Object(keys) if keys.is_empty() && self.shown(field, None).is_some_and(Json::is_object) => {
                 Err(Unspecified)
             }
+            Json::Object(_) if field.kind == Kind::Json => {
+                self.edit_tree(field, &merged(self.shown(field, None), patch), Naming::Keys(patch))
+            }
             _ => self.operate(field, None, &Verb::Set(merged(self.shown(field, None), patch))),
         }
     }
@@ -151,6 +160,11 @@ impl<'a> Writer<'a> {
         let mut root = Json::from_iter(old.clone().map(|value| (name, value)));
         if let PatchStep::Move { from, to } = step {
             let value = root.pointer(from).ok_or(Refused)?.clone();
+            let [source, target] = [from, to].map(|path| path.rsplit_once('/').unwrap_or_default().0);
+            if field.kind == Kind::Json && source == target && root.pointer(source).is_some_and(Json::is_array) {
+                step.apply(&mut root).ok_or(Refused)?;
+                return self.edit_tree(field, &root[name], Naming::Part { named: &Json::Null, moved: Some(&value) });
+            }
             self.patch(&PatchStep::Remove(from.clone()))?;
             return self.patch(&PatchStep::Add(to.clone(), value));
         }
@@ -159,7 +173,10 @@ impl<'a> Writer<'a> {
         match (key, field.kind, step) {
             (Some(key), ..) if self.shows_map(field) => self.operate(field, Some(key), &verb(root[name].get(key))),
             (Some(_), Kind::Json, _) => {
-                self.edit_tree(field, &root[name], Naming::Part { in_place: matches!(step, PatchStep::Replace(..)) })
+                let value = if let PatchStep::Add(_, it) | PatchStep::Replace(_, it) = step { it } else { &Json::Null };
+                let path = step.path().rsplit('/').take(step.path().matches('/').count());
+                let named = path.fold(value.clone(), |inner, name| Json::from_iter([(name, inner)]));
+                self.edit_tree(field, &root[name], Naming::Part { named: &named[name], moved: None })
             }
             (Some(_), Kind::Orset | Kind::Gset, PatchStep::Add(_, element)) => {
                 self.operate(field, None, &Verb::Add(element.clone()))
@@ -221,7 +238,7 @@ impl<'a> Writer<'a> {
             (Verb::Splice { at, delete, insert }, None) if kind == Kind::Text => {
                 let text = shown.as_ref().map_or(Some(""), Json::as_str).ok_or(Refused)?;
                 let text = spliced(text, *at, *delete, insert).ok_or(Refused)?;
-                self.edit_tree(field, &text, Naming::Part { in_place: false })?;
+                self.edit_tree(field, &text, Naming::Part { named: &Json::Null, moved: None })?;
             }
             (Verb::Splice { .. }, None) if kind == Kind::Undeclared && shown.is_none() => return Err(Unspecified),
             _ => return Err(Refused),
@@ -238,7 +255,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes the whole value of a field or a key.
-    fn assign(&mut self, field: &Field, key: Option<&str>, value: &Json, naming: Naming) -> Done {
+    fn assign(&mut self, field: &Field, key: Option<&str>, value: &Json, naming: Naming<'_>) -> Done {
         let (kind, shown) = (kind_at(field, key), self.shown(field, key).cloned());
         let is_shown = shown.as_ref() == Some(value);
         if naming == Naming::Differences && is_shown {
@@ -309,7 +326,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn assign_map(&mut self, field: &Field, value: &Json, naming: Naming) -> Done {
+    fn assign_map(&mut self, field: &Field, value: &Json, naming: Naming<'_>) -> Done {
         if !self.shows_map(field) {
             self.end(|fact| field.is_named(fact.field));
             self.shown.remove(field.name);
@@ -336,7 +353,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn edit_tree(&mut self, field: &Field, new: &Json, naming: Naming) -> Done {
+    fn edit_tree(&mut self, field: &Field, new: &Json, naming: Naming<'_>) -> Done {
         let is_text = field.kind == Kind::Text;
         let is_tree = |value: &&Json| if is_text { value.is_string() } else { value.is_object() };
         require(is_tree(&new), Unspecified)?;
@@ -357,14 +374,18 @@ impl<'a> Writer<'a> {
             Some(part)
         } else if let Some(old) = old {
             // A default or an older value has the same ids on all nodes, so it counts once.
-            Comparison { edit: &mut edit, salt: 0, in_place: false }.compare(None, old).ok_or(Unspecified)?;
+            Comparison { edit: &mut edit, salt: 0, own_salt: 0, moved: None }
+                .compare(None, old, &Json::Null)
+                .ok_or(Unspecified)?;
             edit.converts = (!older.is_empty()).then(|| (old.clone(), older.iter().map(|fact| fact.id).collect()));
             Some(Tree::of(is_text, Vec::new(), vec![&edit]).find(old).ok_or(Unspecified)?)
         } else {
             None
         };
         edit.names_field = naming == Naming::Put || (edit.builds_on.is_empty() && edit.converts.is_none());
-        if old == Some(new) && !edit.names_field && edit.converts.is_none() {
+        let named = if let Naming::Keys(named) | Naming::Part { named, .. } = naming { named } else { &Json::Null };
+        let is_written = names_a_value(named) || self.contested.iter().any(|it| it == field.name);
+        if old == Some(new) && !is_written && !edit.names_field && edit.converts.is_none() {
             return Ok(());
         }
         edit.creates = old.is_none().then(|| new.clone());
@@ -377,11 +398,14 @@ impl<'a> Writer<'a> {
         let is_overruled = |fact: &&Fact| fact.shape(false) == Shape::Tree && !edit.builds_on.contains(&fact.id);
         let overruled = Vec::from_iter(reader.live().into_iter().filter(is_overruled).map(|fact| fact.id));
         // "Two equal whole values, written over the same state, count once."
-        let (salt, in_place) = match naming {
-            Naming::Part { in_place } => (hash(self.history.facts.len()), in_place),
-            _ => (hash((old, Vec::from_iter(reader.all().map(|fact| fact.id)))), false),
+        let own_salt = hash(self.history.facts.len());
+        let (salt, moved) = match naming {
+            Naming::Part { moved, .. } => (own_salt, moved),
+            _ => (hash((old, Vec::from_iter(reader.all().map(|fact| fact.id)))), None),
         };
-        Comparison { edit: &mut edit, salt, in_place }.compare(part.as_ref().zip(old), new).ok_or(Unspecified)?;
+        Comparison { edit: &mut edit, salt, own_salt, moved }
+            .compare(part.as_ref().zip(old), new, named)
+            .ok_or(Unspecified)?;
         self.end(|fact| overruled.contains(&fact.id) || edit.names_field && field.is_named(fact.field));
         self.state(field.name, None, What::Edit(edit));
         self.shown.insert(field.name.to_owned(), new.clone());

@@ -1,7 +1,8 @@
 //! "Texts and JSON". A text is a list of letters, and a `json` field is an object. Each part has an id.
 //!
 //! The content is exact. The order is checked by the strong list specification (Attiya et al., 2016): one order of all
-//! elements must explain the list that is shown, and each list that a writer saw or made.
+//! elements must explain the list that is shown, and each list that a writer saw or made. A move gives an element
+//! a new *place* in that order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -33,6 +34,15 @@ pub(crate) struct Edit {
     nodes: Vec<Node>,
     removed: Vec<Id>,
     orders: Vec<Vec<Id>>,
+    moves: Vec<Move>,
+}
+
+#[derive(Clone, Debug)]
+struct Move {
+    slot: Slot,
+    /// The value that was moved.
+    node: Id,
+    place: Id,
 }
 
 /// A value at a key of an object, or at an element of a list.
@@ -41,6 +51,8 @@ struct Node {
     id: Id,
     parent: Id,
     slot: Slot,
+    /// Where an element was inserted.
+    place: Id,
     /// For an object or a list, this is its first content.
     value: Json,
 }
@@ -49,6 +61,8 @@ struct Node {
 enum Slot {
     Key(String),
     Element(Id),
+    /// "An element with a name exists once." This is a hash of its list and its name.
+    Named(Id),
 }
 
 /// The result of some edits.
@@ -65,6 +79,12 @@ pub(crate) struct Tree<'a> {
 pub(crate) struct Part {
     id: Id,
     slot: Slot,
+    /// Where it was inserted.
+    first_place: Id,
+    /// Where it stands now. `None` for a key, and if the page allows several places.
+    place: Option<Id>,
+    /// The places of all its moves.
+    moves: Vec<Id>,
     /// All concurrent values in the slot.
     siblings: Vec<Id>,
     children: Vec<Part>,
@@ -112,9 +132,10 @@ impl<'a> Reader<'a> {
             let tree = Tree::of(self.field.kind == Kind::Text, ids.into_iter().collect(), edits);
             let is_news = older.iter().any(|it| !tree.has_converted(it) && !matches!(it.what, What::Touch(_)));
             let siblings = if is_news { certain_values(&self.undeclared(&older, false)) } else { Vec::new() };
+            let siblings = if older.is_empty() { tree.conflict() } else { Siblings::AtLeast(siblings) };
             outcomes.push(match tree.is_ambiguous() {
                 true => unspecified.clone(),
-                false => Outcome { pattern: Pattern::Tree(tree), siblings: Siblings::AtLeast(siblings) },
+                false => Outcome { pattern: Pattern::Tree(tree), siblings },
             });
         }
         outcomes
@@ -133,6 +154,47 @@ impl<'a> Tree<'a> {
 
     pub fn has_converted(&self, fact: &Fact) -> bool {
         self.edits.iter().flat_map(|edit| &edit.converts).any(|(_, facts)| facts.contains(&fact.id))
+    }
+
+    /// "A field has a conflict only if its merge has lost a change."
+    fn conflict(&self) -> Siblings {
+        let all = || self.ids.iter().zip(self.edits.iter().copied());
+        let pairs = all().flat_map(|a| all().map(move |b| (a, b)));
+        let has_seen = |(id, edit): (&usize, &Edit), other: &usize| id == other || edit.builds_on.contains(other);
+        // "The next write of the field ends the conflict."
+        let open =
+            Vec::from_iter(pairs.clone().filter(|(a, b)| !all().any(|it| has_seen(it, a.0) && has_seen(it, b.0))));
+        let nodes = BTreeMap::from_iter(self.edits.iter().flat_map(|edit| &edit.nodes).map(|node| (node.id, node)));
+        let upwards = |node: &'a Node| std::iter::successors(Some(node), |node| nodes.get(&node.parent).copied());
+        let share_slot = |a: &Node, b: &Node| (a.parent, &a.slot) == (b.parent, &b.slot);
+        let meet = |a: &'a Edit, b: &'a Edit| {
+            let touched = || b.nodes.iter().chain(b.removed.iter().filter_map(|id| nodes.get(id).copied()));
+            a.nodes.iter().flat_map(upwards).any(|node| touched().any(|other| share_slot(node, other)))
+        };
+        let mut concurrent = pairs.filter(|(a, b)| !has_seen(*a, b.0) && !has_seen(*b, a.0));
+        if self.is_text || open.is_empty() || !concurrent.any(|(a, b)| meet(a.1, b.1)) {
+            return Siblings::Exactly(Vec::new());
+        }
+        // A loss is certain if a slot that readers see has just two strings, and no writer has seen both.
+        let is_alone = |node: &Node| {
+            let values = self.slots.get(&node.parent).and_then(|slots| slots.get(&node.slot));
+            values.is_some_and(|all| all.len() == 1 && all[0].id == node.id)
+        };
+        let wrote = |edit: &Edit, node: &Node| edit.nodes.iter().any(|it| it.id == node.id);
+        let has_loss = self.slots.values().flat_map(BTreeMap::values).any(|values| {
+            let [x, y] = values[..] else { return false };
+            let is_only_writer = |node: &Node| self.edits.iter().filter(|edit| wrote(edit, node)).count() == 1;
+            let is_shown =
+                |node: &'a Node| is_alone(node) && nodes.values().filter(|it| share_slot(it, node)).count() == 1;
+            x.value.is_string()
+                && x.value != y.value
+                && is_only_writer(x)
+                && is_only_writer(y)
+                && upwards(x).skip(1).all(is_shown)
+                && open.iter().any(|(a, b)| wrote(a.1, x) && wrote(b.1, y))
+                && all().filter(|(_, edit)| edit.nodes.iter().any(|it| share_slot(it, x))).count() <= 3
+        });
+        if has_loss { Siblings::Some } else { Siblings::AtLeast(Vec::new()) }
     }
 
     /// True if a list has an element twice, or if edits start from different older values.
@@ -154,7 +216,16 @@ impl<'a> Tree<'a> {
         }
         let children = self.children(ROOT, &letters(shown))?;
         let is_ambiguous = children.iter().any(|child| child.is_ambiguous);
-        let root = Part { id: ROOT, slot: Slot::Element(ROOT), siblings: Vec::new(), children, is_ambiguous };
+        let root = Part {
+            id: ROOT,
+            slot: Slot::Element(ROOT),
+            first_place: ROOT,
+            place: None,
+            moves: Vec::new(),
+            siblings: Vec::new(),
+            children,
+            is_ambiguous,
+        };
         let mut orders = Vec::from_iter(self.edits.iter().flat_map(|edit| edit.orders.clone()));
         root.note_orders(&mut orders);
         have_one_order(&orders).then_some(root)
@@ -182,8 +253,24 @@ impl<'a> Tree<'a> {
         let mut found = siblings.iter().filter(is_alike).filter_map(|it| Some((it, self.children(it.id, shown)?)));
         let (node, children) = found.next()?;
         let is_ambiguous = (is_container && found.next().is_some()) || children.iter().any(|child| child.is_ambiguous);
-        let siblings = siblings.iter().map(|node| node.id).collect();
-        Some(Part { id: node.id, slot: node.slot.clone(), siblings, children, is_ambiguous })
+        let moves = self.edits.iter().flat_map(|edit| &edit.moves).filter(|it| it.slot == node.slot);
+        let is_left = |it: &&Move| self.edits.iter().all(|edit| !edit.removed.contains(&it.place));
+        let place = match Vec::from_iter(moves.clone().filter(is_left))[..] {
+            _ if matches!(node.slot, Slot::Key(_)) => None,
+            [only] if only.node == node.id && siblings.len() == 1 => Some(only.place),
+            _ => moves.clone().next().is_none().then_some(node.place),
+        };
+        let (siblings, moves) = (siblings.iter().map(|node| node.id).collect(), moves.map(|it| it.place).collect());
+        Some(Part {
+            id: node.id,
+            slot: node.slot.clone(),
+            first_place: node.place,
+            place,
+            moves,
+            siblings,
+            children,
+            is_ambiguous,
+        })
     }
 
     fn describe(&self, parent: Id) -> String {
@@ -208,9 +295,14 @@ impl fmt::Display for Tree<'_> {
 
 impl Part {
     fn note_orders(&self, orders: &mut Vec<Vec<Id>>) {
-        let element = |part: &Part| if let Slot::Element(id) = part.slot { Some(id) } else { None };
-        orders.push(self.children.iter().filter_map(element).collect());
+        orders.push(self.children.iter().filter_map(|child| child.place).collect());
         self.children.iter().filter(|it| !it.children.is_empty()).for_each(|child| child.note_orders(orders));
+    }
+
+    /// The elements that readers do not see, because another one has their name.
+    fn note_doubles(&self, doubles: &mut Vec<Id>) {
+        doubles.extend(self.siblings.iter().filter(|id| matches!(self.slot, Slot::Named(_)) && **id != self.id));
+        self.children.iter().for_each(|child| child.note_doubles(doubles));
     }
 }
 
@@ -219,62 +311,94 @@ pub(crate) struct Comparison<'a> {
     pub edit: &'a mut Edit,
     /// Equal parts get the same id only if they have the same salt.
     pub salt: u64,
-    /// True if a changed element stays the same element, as in the `replace` of a JSON Patch.
-    pub in_place: bool,
+    /// The salt of the values that a patch names without changing them. No other write has it.
+    pub own_salt: u64,
+    /// The element that a JSON Patch moves.
+    pub moved: Option<&'a Json>,
 }
 
 impl Edit {
     pub fn is_empty(&self) -> bool {
-        self.nodes.is_empty() && self.removed.is_empty()
+        self.nodes.is_empty() && self.removed.is_empty() && self.moves.is_empty()
     }
 }
 
 impl Comparison<'_> {
-    /// Notes the changes from `old` to `new`. Returns `None` if elements have changed places.
-    pub fn compare(&mut self, old: Option<(&Part, &Json)>, new: &Json) -> Option<()> {
-        let Some((part, old)) = old else { return self.fill(ROOT, &[], &Json::Null, &letters(new)) };
+    /// Notes the changes from `old` to `new`. `named` has the keys that a patch names. Returns `None` if it is not
+    /// clear which elements have moved.
+    pub fn compare(&mut self, old: Option<(&Part, &Json)>, new: &Json, named: &Json) -> Option<()> {
+        let Some((part, old)) = old else { return self.fill(ROOT, &[], &Json::Null, &letters(new), named) };
         part.note_orders(&mut self.edit.orders);
-        self.fill(ROOT, &part.children, &letters(old), &letters(new))
+        part.note_doubles(&mut self.edit.removed);
+        self.fill(ROOT, &part.children, &letters(old), &letters(new), named)
     }
 
-    fn fill(&mut self, parent: Id, parts: &[Part], old: &Json, new: &Json) -> Option<()> {
+    fn fill(&mut self, parent: Id, parts: &[Part], old: &Json, new: &Json, named: &Json) -> Option<()> {
         let mut kept = Vec::new();
         for (key, value) in new.as_object().into_iter().flatten() {
             let slot = Slot::Key(key.clone());
             let part = parts.iter().find(|part| part.slot == slot);
             kept.extend(part.map(|part| part.id));
-            self.put(parent, slot, part.zip(old.get(key)), value)?;
+            self.put((parent, slot, ROOT), part.zip(old.get(key)), value, &named[key])?;
         }
-        let (items, mut order, mut last) = (old.as_array().map_or(&[][..], Vec::as_slice), Vec::new(), None);
-        for (n, value) in new.as_array().into_iter().flatten().enumerate() {
+        let [items, values] = [old, new].map(|list| list.as_array().map_or(&[][..], Vec::as_slice));
+        let (mut order, mut next) = (Vec::new(), 0);
+        for (n, value) in values.iter().enumerate() {
+            // "An element without a name that stands where another one was replaces it." Letters do not.
+            let is_replaced = |item: &Json| parent != ROOT && label(item) == item && !values.contains(item);
             let at = items.iter().position(|item| label(item) == label(value));
-            let at = at.or((self.in_place && n < items.len()).then_some(n));
-            if at.is_some() && at <= std::mem::replace(&mut last, at) {
+            let at = at.or((label(value) == value && items.get(next).is_some_and(is_replaced)).then_some(next));
+            let place = hash((self.salt, parent, value));
+            let Some(at) = at else {
+                let slot = value.get("name").map_or(Slot::Element(place), |name| Slot::Named(hash((parent, name))));
+                order.push(place);
+                self.put((parent, slot, place), None, value, &Json::Null)?;
+                continue;
+            };
+            let part = &parts[at];
+            if self.moved == Some(value) {
+                self.edit.removed.extend(&part.moves);
+                self.edit.moves.push(Move { slot: part.slot.clone(), node: part.id, place });
+                order.push(place);
+            } else if at < std::mem::replace(&mut next, at + 1) {
                 return None;
+            } else {
+                order.extend(part.place);
             }
-            let slot = at.map_or_else(|| Slot::Element(hash((self.salt, parent, value))), |at| parts[at].slot.clone());
-            kept.extend(at.map(|at| parts[at].id));
-            order.extend(if let Slot::Element(id) = slot { Some(id) } else { None });
-            self.put(parent, slot, at.map(|at| (&parts[at], &items[at])), value)?;
+            kept.push(part.id);
+            let slot = (parent, part.slot.clone(), part.first_place);
+            self.put(slot, Some((part, &items[at])), value, &named[n.to_string()])?;
         }
         self.edit.orders.extend((order.len() > 1).then_some(order));
         self.edit.removed.extend(parts.iter().filter(|part| !kept.contains(&part.id)).flat_map(|part| &part.siblings));
         Some(())
     }
 
-    fn put(&mut self, parent: Id, slot: Slot, old: Option<(&Part, &Json)>, new: &Json) -> Option<()> {
+    fn put(
+        &mut self,
+        (parent, slot, place): (Id, Slot, Id),
+        old: Option<(&Part, &Json)>,
+        new: &Json,
+        named: &Json,
+    ) -> Option<()> {
         match old {
-            Some((_, old)) if old == new => return Some(()),
+            Some((_, old)) if old == new && !names_a_value(named) => return Some(()),
             Some((part, old)) if (old.is_object() && new.is_object()) || (old.is_array() && new.is_array()) => {
-                return self.fill(part.id, &part.children, old, new);
+                return self.fill(part.id, &part.children, old, new, named);
             }
             Some((part, _)) => self.edit.removed.extend(&part.siblings),
             None => {}
         }
-        let id = hash((self.salt, parent, &slot, new));
-        self.edit.nodes.push(Node { id, parent, slot, value: new.clone() });
-        self.fill(id, &[], &Json::Null, new)
+        let salt = if old.is_some_and(|(_, old)| old == new) { self.own_salt } else { self.salt };
+        let id = hash((salt, parent, &slot, new));
+        self.edit.nodes.push(Node { id, parent, slot, place, value: new.clone() });
+        self.fill(id, &[], &Json::Null, new, &Json::Null)
     }
+}
+
+/// "A patch writes each string, number and boolean that it names." A whole list is only compared.
+pub(crate) fn names_a_value(patch: &Json) -> bool {
+    patch.as_object().map_or(!patch.is_null() && !patch.is_array(), |members| members.values().any(names_a_value))
 }
 
 /// The value that identifies an element of a list.

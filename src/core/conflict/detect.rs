@@ -2,7 +2,7 @@
 //!
 //! | class | source |
 //! |---|---|
-//! | concurrent update | a contested register has siblings |
+//! | concurrent update | a contested register has siblings, or the merge of a `json` field has lost a change |
 //! | deletion | a deleted document or its successor has the [leftovers](crate::document::leftovers) of an edit |
 //! | semantic, invariant | a rule of the schema does not hold |
 //! | contention | several documents have the same value in an exclusive field |
@@ -25,6 +25,7 @@ use super::case::{Case, Verdict, WaitsFor};
 use super::detector::{ConflictDetector, Settlement, of_document};
 use super::knowledge;
 use super::variables::Spent;
+use crate::crdt::FieldKind;
 use crate::document::leftovers::LostEdits;
 use crate::document::rule::{self, Severity};
 use crate::document::{DocumentView, Sibling, path};
@@ -59,7 +60,17 @@ pub fn within(
         if let Some(siblings) = view.siblings.get(&settlement.field)
             && is_conflict(settlement, siblings)
         {
-            found.push(knowledge::describe(of_register(document, view, settlement, siblings), view));
+            let conflict = of_register(document, view, settlement, siblings);
+            found.push(match view.overruled.get(&settlement.field) {
+                Some(lost) => Conflict {
+                    status: Status::Settled,
+                    severity: Severity::Info,
+                    resolver: Some(FieldKind::Json.name()),
+                    overruled: lost.clone(),
+                    ..conflict
+                },
+                None => knowledge::describe(conflict, view),
+            });
         }
     }
     let variables = of_document(document, &view.fields, spent);

@@ -188,8 +188,9 @@ impl ConflictDetector {
     }
 
     fn settlement(&self, document: &str, field: &str, view: &DocumentView, in_force: InForce<'_>) -> Settlement {
-        let (kind, is_counter) = (self.declared_type(field), view.assigned.iter().any(|it| it == field));
-        if (kind.is_some() || is_counter)
+        let is_merged = view.assigned.iter().any(|it| it == field) || view.overruled.contains_key(field);
+        let kind = self.declared_type(field);
+        if (kind.is_some() || is_merged)
             && let Some(shown) = path::get(&view.fields, field).cloned()
         {
             let cause =
@@ -201,7 +202,7 @@ impl ConflictDetector {
                 policy: None,
                 lacks_base: false,
                 adds_up: false,
-                failed: kind.filter(|_| !is_counter).map(cause).into_iter().collect(),
+                failed: kind.filter(|_| !is_merged).map(cause).into_iter().collect(),
                 score: view.siblings.get(field).map_or(0, Vec::len) as u32,
                 escalate: None,
                 is_timed_out: false,

@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use automerge::transaction::{CommitOptions, Transactable};
 use automerge::{ActorId, AutoCommit, AutomergeError, ChangeHash, ObjType, ROOT};
+use folkmoot_base::conflict::Lost;
 use serde_json::Value as Json;
 
 use super::field::{TypedCell, is_missing, state_of};
@@ -79,15 +80,33 @@ impl From<AutomergeError> for EditError {
 /// The kind of value that a document holds at [`KEY`].
 pub(super) trait Content {
     const EMPTY: ObjType;
-    /// If true, every edit writes a snapshot. The ledger then has each writer's version of the value.
+    /// If true, every edit writes a snapshot. A conflict can then show each writer's version of the value.
     const IS_ALWAYS_WHOLE: bool;
-    /// Differs between versions of [`Content::set`] that make different changes, so that their actors differ.
-    const SET_VERSION: &'static str;
 
     fn read(document: &AutoCommit) -> Option<Json>;
 
     /// Changes the content to `new`. The search for the smallest edit has a limited cost.
-    fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError>;
+    fn set(document: &mut AutoCommit, new: &Json, is_gate_open: bool) -> Result<(), EditError>;
+
+    /// Differs between versions of [`Content::set`] that make different changes, so that their actors differ.
+    fn set_version(_document: &AutoCommit, _is_gate_open: bool) -> &'static str {
+        ""
+    }
+
+    /// Corrects the merge of several snapshots, by a change that is the same on all nodes. Returns their versions if
+    /// one of them has lost something.
+    fn finish_merge(_document: &mut AutoCommit, _snapshots: &[&[u8]]) -> Result<Vec<Version>, AutomergeError> {
+        Ok(Vec::new())
+    }
+}
+
+/// The value of one of several concurrent snapshots.
+#[derive(Clone, Debug)]
+pub struct Version {
+    pub(super) mark: Mark,
+    pub value: Json,
+    /// Its changes that the merged value lacks. They have no dots yet.
+    pub lost: Vec<Lost>,
 }
 
 /// The two cells of a field, and how an edit treats them.
@@ -100,6 +119,8 @@ pub struct Cells<'a> {
     pub start: Option<Json>,
     /// If true, an edit writes a snapshot even if it changes nothing.
     pub is_rewritten: bool,
+    /// True if an edit may store what version 0.3 cannot read.
+    pub is_gate_open: bool,
 }
 
 /// The key suffix of a cell, and a change of that cell.
@@ -167,29 +188,28 @@ impl<'a> Cells<'a> {
         let onto_near = near.and_then(|near| {
             let mut document = near.document.clone();
             let is_new = |entry: &Live<'_>| !near.marks.changes.contains(&mark(entry.value));
-            apply(&mut document, &self.changes, is_new).then_some(document)
+            apply(&mut document, &self.changes, is_new).then(|| (document, near.versions.clone()))
         });
-        let (document, is_clean) = match onto_near {
-            Some(document) => (document, true),
-            None => self.load_anew(C::EMPTY)?,
+        let (document, versions, is_clean) = match onto_near {
+            Some((document, versions)) => (document, versions, true),
+            None => self.load_anew::<C>()?,
         };
-        Ok(keep(Loaded::new::<C>(document, marks, self.bytes(), is_clean)))
+        Ok(keep(Loaded { versions, ..Loaded::new::<C>(document, marks, self.bytes(), is_clean) }))
     }
 
-    /// Loads the document without the cache, and also returns the result of [`apply`]. The same entries always give
-    /// the same order of changes.
-    fn load_anew(&self, empty: ObjType) -> Result<(AutoCommit, bool), AutomergeError> {
-        let mut document = self.load_snapshots(empty)?;
+    /// Loads the document without the cache, and also returns the results of [`Content::finish_merge`] and [`apply`].
+    /// The same entries always give the same order of changes.
+    fn load_anew<C: Content>(&self) -> Result<(AutoCommit, Vec<Version>, bool), AutomergeError> {
+        let snapshots = Vec::from_iter(sorted(&self.snapshots).into_iter().map(|entry| entry.value));
+        let mut rest = snapshots.iter();
+        let mut document = rest.find_map(|it| AutoCommit::load(it).ok()).map_or_else(|| base(C::EMPTY), Ok)?;
+        rest.for_each(|snapshot| drop(document.load_incremental(snapshot)));
+        let mut versions = Vec::new();
+        if snapshots.iter().any(|snapshot| *snapshot != snapshots[0]) {
+            versions = C::finish_merge(&mut document, &snapshots)?;
+        }
         let is_clean = apply(&mut document, &self.changes, |_| true);
-        Ok((document, is_clean))
-    }
-
-    fn load_snapshots(&self, empty: ObjType) -> Result<AutoCommit, AutomergeError> {
-        let mut snapshots = sorted(&self.snapshots).into_iter();
-        let first = snapshots.find_map(|entry| AutoCommit::load(entry.value).ok());
-        let Some(mut document) = first else { return base(empty) };
-        snapshots.for_each(|entry| drop(document.load_incremental(entry.value)));
-        Ok(document)
+        Ok((document, versions, is_clean))
     }
 }
 
@@ -217,7 +237,11 @@ impl<'a> Editing<'a> {
         let older = cells.is_empty().then(shown).flatten().filter(|older| kind.fits(older));
         let has_older = older.is_some();
         let start = older.or_else(|| plan.shown_default(is_missing(seen)).cloned());
-        Self { cells: Cells { start, is_rewritten: is_put, ..cells }, kind, has_older }
+        Self {
+            cells: Cells { start, is_rewritten: is_put, is_gate_open: plan.writer.is_gate_open, ..cells },
+            kind,
+            has_older,
+        }
     }
 
     pub fn write(
@@ -261,7 +285,7 @@ fn bytes(state: &State<'_>) -> usize {
     state.live.iter().map(|entry| entry.value.len()).sum()
 }
 
-fn mark(value: &[u8]) -> Mark {
+pub(super) fn mark(value: &[u8]) -> Mark {
     let mut mark = Mark::default();
     mark.copy_from_slice(&blake3::hash(value).as_bytes()[..16]);
     mark
@@ -297,6 +321,25 @@ pub(super) fn read<C: Content>(cells: &Cells<'_>) -> Option<Json> {
     loaded.content.clone().filter(|_| is_there)
 }
 
+/// The concurrent snapshots, if their merge has lost a change.
+pub(super) fn siblings<'a, C: Content>(cells: &Cells<'a>) -> Vec<(Live<'a>, Version)> {
+    let Some(Ok(loaded)) = (cells.snapshots.live.len() > 1).then(|| cells.load::<C>()) else { return Vec::new() };
+    let version = |mark: Mark| loaded.versions.iter().find(|version| version.mark == mark).cloned();
+    sorted(&cells.snapshots).into_iter().rev().filter_map(|entry| Some((*entry, version(mark(entry.value))?))).collect()
+}
+
+/// Writes a whole value, by a change that is the same for all writers. `heads` stands for the content before.
+fn set_whole<C: Content>(
+    document: &mut AutoCommit,
+    heads: &[ChangeHash],
+    new: &Json,
+    is_gate_open: bool,
+) -> Result<Vec<u8>, EditError> {
+    let actor = actor(None, heads, format!("{new}{}", C::set_version(document, is_gate_open)).as_bytes());
+    C::set(document.set_actor(actor), new, is_gate_open)?;
+    Ok(commit(document).unwrap_or_default())
+}
+
 /// Computes an edit of the value in the cells. If `set` is given, it first replaces the whole value. Then `steps` edit
 /// the result. `what` distinguishes these steps from other edits of the same document.
 pub(super) fn draft<C: Content>(
@@ -311,15 +354,15 @@ pub(super) fn draft<C: Content>(
     let mut document = loaded.document.clone();
     let mut changes = Vec::new();
     for new in cells.start.iter().chain(set) {
-        let actor = actor(None, &document.get_heads(), format!("{new}{}", C::SET_VERSION).as_bytes());
-        C::set(document.set_actor(actor), new)?;
-        changes.extend(commit(&mut document).unwrap_or_default());
+        let heads = document.get_heads();
+        changes.extend(set_whole::<C>(&mut document, &heads, new, cells.is_gate_open)?);
     }
     let actor = actor(Some(me), &document.get_heads(), what);
     steps(document.set_actor(actor))?;
     changes.extend(commit(&mut document).unwrap_or_default());
     let is_whole = set.is_some() || cells.is_rewritten || C::IS_ALWAYS_WHOLE;
-    if changes.is_empty() && !cells.snapshots.live.is_empty() && !cells.is_rewritten {
+    // A write of the shown value ends a conflict.
+    if changes.is_empty() && !cells.snapshots.live.is_empty() && !cells.is_rewritten && loaded.versions.is_empty() {
         return Ok(Draft { made_on, edit: Edit::Nothing });
     }
     if !is_whole && !is_snapshot_due(cells, changes.len()) {
@@ -331,7 +374,7 @@ pub(super) fn draft<C: Content>(
     if !cells.changes.live.is_empty() {
         // A document that was loaded in several steps has its changes in a different order. Load the document again,
         // because the same edit must always give the same bytes.
-        document = cells.load_anew(C::EMPTY)?.0;
+        document = cells.load_anew::<C>()?.0;
         document.load_incremental(&changes)?;
     }
     let mut snapshot = document.save();
@@ -340,10 +383,8 @@ pub(super) fn draft<C: Content>(
             return Err(EditError::History { len: snapshot.len() });
         }
         let content = C::read(&document).unwrap_or_default();
-        let actor = self::actor(None, &[], format!("{content}{}", C::SET_VERSION).as_bytes());
-        document = base(C::EMPTY)?.with_actor(actor);
-        C::set(&mut document, &content)?;
-        commit(&mut document);
+        document = base(C::EMPTY)?;
+        set_whole::<C>(&mut document, &[], &content, cells.is_gate_open)?;
         snapshot = document.save();
     }
     let marks = Marks { snapshots: BTreeSet::from([mark(&snapshot)]), changes: BTreeSet::new() };
@@ -361,7 +402,7 @@ fn is_snapshot_due(cells: &Cells<'_>, change_len: usize) -> bool {
 }
 
 /// Commits the edit. Returns the bytes of the change, if there is one.
-fn commit(document: &mut AutoCommit) -> Option<Vec<u8>> {
+pub(super) fn commit(document: &mut AutoCommit) -> Option<Vec<u8>> {
     if document.pending_ops() == 0 {
         return None;
     }
@@ -411,7 +452,7 @@ fn base(empty: ObjType) -> Result<AutoCommit, AutomergeError> {
 }
 
 /// `who` is `None` if all writers must produce the same change.
-fn actor(who: Option<ReplicaId>, heads: &[ChangeHash], what: &[u8]) -> ActorId {
+pub(super) fn actor(who: Option<ReplicaId>, heads: &[ChangeHash], what: &[u8]) -> ActorId {
     let mut heads = heads.to_vec();
     heads.sort();
     let mut hasher = blake3::Hasher::new();
@@ -442,13 +483,15 @@ struct Loaded {
     /// True if the document contains more than the base.
     has_edits: bool,
     content: Option<Json>,
+    /// See [`Content::finish_merge`].
+    versions: Vec<Version>,
 }
 
 impl Loaded {
     fn new<C: Content>(mut document: AutoCommit, marks: Marks, bytes: usize, is_clean: bool) -> Self {
         let has_edits = document.get_heads() != base(C::EMPTY).map(|mut base| base.get_heads()).unwrap_or_default();
         let content = C::read(&document);
-        Self { document, empty: C::EMPTY, marks, bytes, is_clean, has_edits, content }
+        Self { document, empty: C::EMPTY, marks, bytes, is_clean, has_edits, content, versions: Vec::new() }
     }
 }
 

@@ -1,18 +1,22 @@
 //! `json`: any JSON. Objects merge key by key and lists merge element by element, at any depth. If one key gets several
 //! values concurrently, Automerge picks the same one on every node. Each value takes kilobytes and keeps its history.
+//!
+//! This file writes. [`part`] reads, [`list`] keeps the order after moves, and [`merge`] finds what a merge has lost.
+
+mod list;
+mod merge;
+mod part;
 
 use automerge::transaction::Transactable;
-use automerge::{AutoCommit, ObjId, ObjType, Prop, ROOT, ReadDoc, ScalarValue, Value};
+use automerge::{AutoCommit, AutomergeError, ObjId, ObjType, Prop, ROOT, ReadDoc, ScalarValue};
 use imara_diff::{Algorithm, Diff, InternedInput};
 use serde_json::Value as Json;
 
-use super::collaborative::{self, Cells, Content, Draft, EditError, KEY};
+use self::part::Part;
+use super::alignment::{CANDIDATES_MAX, IDENTIFYING, Source, align};
+use super::collaborative::{self, Cells, Content, Draft, EditError, KEY, Version};
+use super::live::Live;
 use crate::clock::ReplicaId;
-
-/// The members that identify an object in a list. The first one that it has counts.
-const IDENTIFYING: [&str; 3] = ["id", "key", "name"];
-/// A changed element is compared with this many elements of the old list. Otherwise it counts as a new one.
-const CANDIDATES_MAX: usize = 256;
 
 /// One operation of a JSON Patch. A `move` is a removal and an insertion.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -23,6 +27,8 @@ pub struct JsonEdit {
     pub value: Option<Json>,
     /// If true, a value in a list is a new element. Otherwise it replaces one.
     pub inserts: bool,
+    /// True for the removal of a `move` within one list or object. The next edit is its insertion.
+    pub begins_move: bool,
 }
 
 struct Tree;
@@ -30,16 +36,30 @@ struct Tree;
 impl Content for Tree {
     const EMPTY: ObjType = ObjType::Map;
     const IS_ALWAYS_WHOLE: bool = true;
-    const SET_VERSION: &'static str = "2";
 
     fn read(document: &AutoCommit) -> Option<Json> {
-        at(document, &ROOT, KEY.into())
+        Part::at(document, &ROOT, KEY.into()).as_ref().map(Part::to_json)
     }
 
-    fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError> {
+    fn set(document: &mut AutoCommit, new: &Json, is_gate_open: bool) -> Result<(), EditError> {
         let old = Self::read(document);
-        write(document, &ROOT, KEY.into(), old.as_ref(), new)
+        Editor::new(document, is_gate_open).write(&ROOT, KEY.into(), old.as_ref(), new)
     }
+
+    fn set_version(document: &AutoCommit, is_gate_open: bool) -> &'static str {
+        // The versions differ only in how they change a list. So a default has the same first change in both.
+        let has_parts = matches!(document.get(ROOT, KEY), Ok(Some((_, id))) if document.length(&id) > 0);
+        if has_parts && may_move(document, is_gate_open) { "3" } else { "2" }
+    }
+
+    fn finish_merge(document: &mut AutoCommit, snapshots: &[&[u8]]) -> Result<Vec<Version>, AutomergeError> {
+        merge::finish(document, snapshots)
+    }
+}
+
+/// The concurrent versions of the value, if their merge has lost a change.
+pub fn siblings<'a>(cells: &Cells<'a>) -> Vec<(Live<'a>, Version)> {
+    collaborative::siblings::<Tree>(cells)
 }
 
 /// Returns `None` if the cells hold no JSON value.
@@ -52,116 +72,224 @@ pub fn set(cells: &Cells<'_>, me: ReplicaId, new: &Json) -> Result<Draft, EditEr
     collaborative::draft::<Tree>(cells, me, Some(new), b"", |_| Ok(()))
 }
 
-/// Applies the operations in order, each to exactly the element that it names.
-pub fn edit(cells: &Cells<'_>, me: ReplicaId, edits: &[JsonEdit]) -> Result<Draft, EditError> {
-    let what: Json =
-        edits.iter().map(|edit| serde_json::json!([edit.path, edit.value.as_slice(), edit.inserts])).collect();
-    collaborative::draft::<Tree>(cells, me, None, what.to_string().as_bytes(), |document| {
-        edits.iter().try_for_each(|edit| apply(document, edit))
+/// Sets the value to `whole`, if that is given. Then applies the operations in order, each to exactly the element that
+/// it names. With `rewrites`, they also write the values that are there already.
+pub fn edit(
+    cells: &Cells<'_>,
+    me: ReplicaId,
+    whole: Option<&Json>,
+    edits: &[JsonEdit],
+    rewrites: bool,
+) -> Result<Draft, EditError> {
+    let describe =
+        |edit: &JsonEdit| serde_json::json!([edit.path, edit.value.as_slice(), edit.inserts, edit.begins_move]);
+    let what: Json = edits.iter().map(describe).chain([rewrites.into(), cells.is_gate_open.into()]).collect();
+    collaborative::draft::<Tree>(cells, me, whole, what.to_string().as_bytes(), |document| {
+        let mut editor = Editor::new(document, cells.is_gate_open);
+        edits.chunk_by(|edit, _| edit.begins_move).try_for_each(|operation| editor.apply(operation, rewrites))
     })
 }
 
-fn apply(document: &mut AutoCommit, edit: &JsonEdit) -> Result<(), EditError> {
-    let missing = || EditError::Automerge(format!("the value has no part {:?}", edit.path));
-    let (mut parent, mut prop) = (ROOT, Prop::from(KEY));
-    for name in &edit.path {
-        parent = document.get(&parent, prop)?.ok_or_else(missing)?.1;
-        prop = match document.object_type(&parent)? {
-            ObjType::List if name == "-" => document.length(&parent).into(),
-            ObjType::List => name.parse::<usize>().map_err(|_| missing())?.into(),
-            _ => name.as_str().into(),
-        };
+/// A pointer proves that the gate is open, even if this node has not heard of it yet.
+fn may_move(document: &AutoCommit, is_gate_open: bool) -> bool {
+    is_gate_open || list::has_any_moves(document)
+}
+
+type Done = Result<(), EditError>;
+
+struct Editor<'d> {
+    document: &'d mut AutoCommit,
+    may_move: bool,
+}
+
+impl<'d> Editor<'d> {
+    fn new(document: &'d mut AutoCommit, is_gate_open: bool) -> Self {
+        Self { may_move: may_move(document, is_gate_open), document }
     }
-    match (&edit.value, prop) {
-        (None, prop) => Ok(document.delete(&parent, prop)?),
-        (Some(new), Prop::Seq(index)) if edit.inserts => insert(document, &parent, index, new),
-        (Some(new), prop) => {
-            let old = at(document, &parent, prop.clone());
-            let is_other = |old: &Json| matches!(prop, Prop::Seq(_)) && old != new && !is_same_element(old, new);
-            match container(new).filter(|_| old.as_ref().is_some_and(is_other)) {
-                Some(kind) => {
-                    let object = document.put_object(&parent, prop, kind)?;
-                    fill(document, &object, None, new)
+
+    /// Applies one edit, or the two edits of a move.
+    fn apply(&mut self, operation: &[JsonEdit], rewrites: bool) -> Done {
+        for edit in operation {
+            let (parent, name) = self.parent_of(&edit.path)?;
+            match (self.document.object_type(&parent)?, &edit.value, operation) {
+                (ObjType::List, _, [_, to]) if self.may_move => {
+                    return self.move_element(&parent, index(name)?, to.path.last().and_then(|to| to.parse().ok()));
                 }
-                None => write(document, &parent, prop, old.as_ref(), new),
-            }
-        }
-    }
-}
-
-fn insert(document: &mut AutoCommit, list: &ObjId, index: usize, new: &Json) -> Result<(), EditError> {
-    match container(new) {
-        Some(kind) => {
-            let object = document.insert_object(list, index, kind)?;
-            fill(document, &object, None, new)
-        }
-        None => Ok(document.insert(list, index, scalar(new))?),
-    }
-}
-
-/// Changes the value at `prop` of `parent` from `old` to `new`. `prop` is the index of an existing element, or any key.
-fn write(
-    document: &mut AutoCommit,
-    parent: &ObjId,
-    prop: Prop,
-    old: Option<&Json>,
-    new: &Json,
-) -> Result<(), EditError> {
-    if old == Some(new) {
-        return Ok(());
-    }
-    let found = document.get(parent, prop.clone())?.map(|(value, id)| (value.to_objtype(), id));
-    let kept = found.and_then(|(kind, id)| (kind.is_some() && kind == container(new)).then_some(id));
-    match (container(new), kept) {
-        (Some(_), Some(object)) => fill(document, &object, old, new),
-        (Some(kind), None) => {
-            let object = document.put_object(parent, prop, kind)?;
-            fill(document, &object, None, new)
-        }
-        (None, _) => Ok(document.put(parent, prop, scalar(new))?),
-    }
-}
-
-fn fill(document: &mut AutoCommit, object: &ObjId, old: Option<&Json>, new: &Json) -> Result<(), EditError> {
-    match new {
-        Json::Object(map) => {
-            let old = old.and_then(Json::as_object);
-            for gone in old.into_iter().flat_map(|old| old.keys()).filter(|key| !map.contains_key(*key)) {
-                document.delete(object, gone.as_str())?;
-            }
-            let mut entries = map.iter();
-            entries.try_for_each(|(key, value)| {
-                write(document, object, key.as_str().into(), old.and_then(|old| old.get(key)), value)
-            })
-        }
-        Json::Array(items) => {
-            fill_list(document, object, old.and_then(Json::as_array).map_or(&[], Vec::as_slice), items)
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Writes only the differences of two lists, so that concurrent edits stay with their elements. Automerge has
-/// `update_object`, but it compares by position.
-fn fill_list(document: &mut AutoCommit, list: &ObjId, old: &[Json], new: &[Json]) -> Result<(), EditError> {
-    let mut input = InternedInput::default();
-    input.update_before(old.iter());
-    input.update_after(new.iter());
-    for hunk in Diff::compute(Algorithm::Myers, &input).hunks() {
-        let mut rest = &old[hunk.before.start as usize..hunk.before.end as usize];
-        for (index, new) in new[..hunk.after.end as usize].iter().enumerate().skip(hunk.after.start as usize) {
-            match rest.iter().take(CANDIDATES_MAX).position(|old| is_same_element(old, new)) {
-                Some(skipped) => {
-                    (0..skipped).try_for_each(|_| document.delete(list, index))?;
-                    write(document, list, index.into(), Some(&rest[skipped]), new)?;
-                    rest = &rest[skipped + 1..];
+                (ObjType::List, Some(new), _) if edit.inserts => {
+                    let gap = list::gap(self.document, &parent, name.parse().ok())?;
+                    self.insert(&parent, gap, new)?;
                 }
-                None => insert(document, list, index, new)?,
+                (ObjType::List, Some(new), _) => {
+                    let element = list::element(self.document, &parent, index(name)?)?;
+                    self.assign(&parent, element.stored.into(), new, rewrites)?;
+                    element.follow(self.document, &parent)?;
+                }
+                (ObjType::List, None, _) => {
+                    let element = list::element(self.document, &parent, index(name)?)?;
+                    list::delete(self.document, &parent, element.pointers.into_iter().chain([element.stored]))?;
+                }
+                (_, Some(new), _) => self.assign(&parent, name.into(), new, rewrites)?,
+                (_, None, _) => self.document.delete(&parent, name)?,
             }
         }
-        rest.iter().try_for_each(|_| document.delete(list, hunk.after.end as usize))?;
+        Ok(())
     }
-    Ok(())
+
+    /// The object or list in which a path ends, and the last name of the path.
+    fn parent_of<'p>(&self, path: &'p [String]) -> Result<(ObjId, &'p str), EditError> {
+        path.iter().try_fold((ROOT, KEY), |(parent, name), next| {
+            let prop = match self.document.object_type(&parent)? {
+                ObjType::List => Prop::from(list::element(self.document, &parent, index(name)?)?.stored),
+                _ => name.into(),
+            };
+            Ok((self.document.get(&parent, prop)?.ok_or_else(|| missing(name))?.1, next.as_str()))
+        })
+    }
+
+    /// `to` is the index after the move, or `None` for the end.
+    fn move_element(&mut self, list: &ObjId, from: usize, to: Option<usize>) -> Done {
+        let element = list::element(self.document, list, from)?;
+        let gap = list::gap(self.document, list, to.map(|to| to + usize::from(to > from)))?;
+        let pointer = element.pointer(self.document, list)?;
+        self.document.insert(list, gap, pointer)?;
+        Ok(list::delete(self.document, list, element.pointers.iter().map(|old| old + usize::from(*old >= gap)))?)
+    }
+
+    /// Writes the value that an operation names.
+    fn assign(&mut self, parent: &ObjId, prop: Prop, new: &Json, rewrites: bool) -> Done {
+        let Some(part) = Part::at(self.document, parent, prop.clone()) else { return self.replace(parent, prop, new) };
+        let old = part.to_json();
+        if matches!(prop, Prop::Seq(_)) && old != *new && !is_same_element(&old, new) {
+            return self.replace(parent, prop, new);
+        }
+        if rewrites {
+            self.rewrite(parent, &part, new)?;
+        }
+        self.write(parent, prop, Some(&old), new)
+    }
+
+    /// Writes the values again that `old` and `new` share, apart from those in lists.
+    fn rewrite(&mut self, parent: &ObjId, old: &Part, new: &Json) -> Done {
+        if container(new).is_none() && old.value == *new {
+            // Automerge skips a write of the present value, so another one comes first.
+            self.document.put(parent, old.prop.clone(), *new != Json::Bool(true))?;
+            self.replace(parent, old.prop.clone(), new)?;
+        }
+        let mut shared = old.children.iter().filter_map(|member| Some((member, new.get(member.key()?)?)));
+        shared.try_for_each(|(member, new)| self.rewrite(&old.id, member, new))
+    }
+
+    fn insert(&mut self, list: &ObjId, index: usize, new: &Json) -> Done {
+        let Some(kind) = container(new) else { return Ok(self.document.insert(list, index, scalar(new))?) };
+        let object = self.document.insert_object(list, index, kind)?;
+        self.fill(&object, None, new)
+    }
+
+    /// Writes a value that keeps nothing of the old one. `prop` is the index of an existing element, or any key.
+    fn replace(&mut self, parent: &ObjId, prop: Prop, new: &Json) -> Done {
+        let Some(kind) = container(new) else { return Ok(self.document.put(parent, prop, scalar(new))?) };
+        let object = self.document.put_object(parent, prop, kind)?;
+        self.fill(&object, None, new)
+    }
+
+    /// Changes the value at `prop` of `parent` from `old` to `new`.
+    fn write(&mut self, parent: &ObjId, prop: Prop, old: Option<&Json>, new: &Json) -> Done {
+        if old == Some(new) {
+            return Ok(());
+        }
+        match self.document.get(parent, prop.clone())?.map(|(value, id)| (value.to_objtype(), id)) {
+            Some((kind @ Some(_), object)) if kind == container(new) => self.fill(&object, old, new),
+            _ => self.replace(parent, prop, new),
+        }
+    }
+
+    fn fill(&mut self, object: &ObjId, old: Option<&Json>, new: &Json) -> Done {
+        match (new, old.and_then(Json::as_array)) {
+            (Json::Object(map), _) => {
+                let old = old.and_then(Json::as_object);
+                for gone in old.into_iter().flat_map(|old| old.keys()).filter(|key| !map.contains_key(*key)) {
+                    self.document.delete(object, gone.as_str())?;
+                }
+                let mut members = map.iter();
+                members.try_for_each(|(key, new)| {
+                    self.write(object, key.as_str().into(), old.and_then(|it| it.get(key)), new)
+                })
+            }
+            (Json::Array(new), None) => {
+                new.iter().enumerate().try_for_each(|(index, it)| self.insert(object, index, it))
+            }
+            (Json::Array(new), Some(old)) if self.may_move => self.change_list(object, old, new),
+            (Json::Array(new), Some(old)) => self.change_list_as_0_3(object, old, new),
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes only the differences of two lists, so that concurrent edits stay with their elements. Automerge has
+    /// `update_object`, but it compares by position.
+    fn change_list(&mut self, list: &ObjId, old: &[Json], new: &[Json]) -> Done {
+        let mut unused = Vec::from_iter(list::elements(self.document, list).into_iter().map(Some));
+        // Insertions and deletions come last, because they shift the indexes.
+        let (mut gap, mut insertions, mut deletions) = (0, Vec::new(), Vec::new());
+        for (source, new) in align(old, new, is_same_element).into_iter().zip(new) {
+            let (Source::Kept(from) | Source::Moved(from) | Source::Replaces(from)) = source else {
+                insertions.push((gap, new, None));
+                continue;
+            };
+            let element = unused.get_mut(from).and_then(Option::take).ok_or(AutomergeError::InvalidIndex(from))?;
+            if source == Source::Replaces(from) {
+                self.replace(list, element.stored.into(), new)?;
+                element.follow(self.document, list)?;
+            } else {
+                self.write(list, element.stored.into(), Some(&old[from]), new)?;
+            }
+            if source == Source::Moved(from) {
+                insertions.push((gap, new, Some(element.pointer(self.document, list)?)));
+                deletions.extend(element.pointers);
+            } else {
+                gap = element.place() + 1;
+            }
+        }
+        for (earlier, (gap, new, pointer)) in insertions.iter().enumerate() {
+            match pointer {
+                Some(pointer) => self.document.insert(list, gap + earlier, pointer.clone())?,
+                None => self.insert(list, gap + earlier, new)?,
+            }
+        }
+        deletions.extend(unused.into_iter().flatten().flat_map(|it| it.pointers.into_iter().chain([it.stored])));
+        let shifted = deletions.into_iter().map(|index| index + insertions.partition_point(|(gap, ..)| *gap <= index));
+        Ok(list::delete(self.document, list, shifted)?)
+    }
+
+    /// Makes exactly the ops of version 0.3. Otherwise, a list that both versions write alike would get its new
+    /// elements twice.
+    fn change_list_as_0_3(&mut self, list: &ObjId, old: &[Json], new: &[Json]) -> Done {
+        let mut input = InternedInput::default();
+        input.update_before(old.iter());
+        input.update_after(new.iter());
+        for hunk in Diff::compute(Algorithm::Myers, &input).hunks() {
+            let mut rest = &old[hunk.before.start as usize..hunk.before.end as usize];
+            for (index, new) in new[..hunk.after.end as usize].iter().enumerate().skip(hunk.after.start as usize) {
+                match rest.iter().take(CANDIDATES_MAX).position(|old| is_same_element(old, new)) {
+                    Some(skipped) => {
+                        (0..skipped).try_for_each(|_| self.document.delete(list, index))?;
+                        self.write(list, index.into(), Some(&rest[skipped]), new)?;
+                        rest = &rest[skipped + 1..];
+                    }
+                    None => self.insert(list, index, new)?,
+                }
+            }
+            rest.iter().try_for_each(|_| self.document.delete(list, hunk.after.end as usize))?;
+        }
+        Ok(())
+    }
+}
+
+fn index(name: &str) -> Result<usize, EditError> {
+    name.parse().map_err(|_| missing(name))
+}
+
+fn missing(name: &str) -> EditError {
+    EditError::Automerge(format!("the value has no part {name:?}"))
 }
 
 /// True if `new` is the object `old` after a change. In doubt it is not: an edit for one element must never land on
@@ -173,27 +301,6 @@ fn is_same_element(old: &Json, new: &Json) -> bool {
     }
     let is_kept = |(name, value): (&String, &Json)| new.get(name) == Some(value);
     old.iter().filter(|(_, value)| value.is_string()).all(is_kept) && old.iter().any(is_kept)
-}
-
-fn at(document: &AutoCommit, parent: &ObjId, prop: Prop) -> Option<Json> {
-    let (value, id) = document.get(parent, prop).ok().flatten()?;
-    Some(match value {
-        Value::Object(ObjType::List) => (0..document.length(&id)).filter_map(|i| at(document, &id, i.into())).collect(),
-        Value::Object(ObjType::Text) => document.text(&id).ok()?.into(),
-        Value::Object(_) => {
-            let entries = document.keys(&id).filter_map(|key| Some((key.clone(), at(document, &id, key.into())?)));
-            Json::Object(entries.collect())
-        }
-        Value::Scalar(scalar) => match scalar.as_ref() {
-            ScalarValue::Boolean(on) => (*on).into(),
-            ScalarValue::Str(text) => text.as_str().into(),
-            ScalarValue::Int(int) => (*int).into(),
-            ScalarValue::Uint(int) => (*int).into(),
-            ScalarValue::F64(float) => (*float).into(),
-            // This module never writes other scalar types.
-            _ => Json::Null,
-        },
-    })
 }
 
 fn container(json: &Json) -> Option<ObjType> {
@@ -218,67 +325,4 @@ fn scalar(json: &Json) -> ScalarValue {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::crdt::collaborative::tests::{Field, replica};
-    use proptest::prelude::*;
-    use serde_json::json;
-
-    fn edited(field: &Field, n: u8, new: &Json) -> Field {
-        field.after(n, set(&field.cells(), replica(n), new))
-    }
-
-    #[test]
-    fn concurrently_created_objects_merge_key_by_key() {
-        let a = edited(&Field::default(), 1, &json!({"disk": {"size": 1}, "a": [1, 2]}));
-        let b = edited(&Field::default(), 2, &json!({"net": "eth0"}));
-        let both = read(&a.joined(&b).cells()).unwrap();
-        assert_eq!(both, json!({"disk": {"size": 1}, "a": [1, 2], "net": "eth0"}));
-    }
-
-    #[test]
-    fn a_concurrent_insertion_and_removal_in_a_list_both_apply() {
-        let first = edited(&Field::default(), 1, &json!(["a", "b", "c"]));
-        let a = edited(&first, 1, &json!(["a", "new", "b", "c"]));
-        let b = edited(&first, 2, &json!(["a", "b"]));
-        assert_eq!(read(&a.joined(&b).cells()).unwrap(), json!(["a", "new", "b"]));
-    }
-
-    #[test]
-    fn concurrent_nested_edits_are_both_kept() {
-        let first = edited(&Field::default(), 1, &json!({"disk": {"size": 1, "kind": "ssd"}}));
-        let a = edited(&first, 1, &json!({"disk": {"size": 2, "kind": "ssd"}}));
-        let b = edited(&first, 2, &json!({"disk": {"size": 1}}));
-        assert_eq!(read(&a.joined(&b).cells()).unwrap(), json!({"disk": {"size": 2}}));
-    }
-
-    fn any_json() -> impl Strategy<Value = Json> {
-        let leaf = prop_oneof![
-            Just(Json::Null),
-            any::<bool>().prop_map(Json::from),
-            any::<i64>().prop_map(Json::from),
-            any::<u64>().prop_map(Json::from),
-            any::<f64>().prop_map(Json::from),
-            "[a-zé]{0,6}".prop_map(Json::from),
-        ];
-        leaf.prop_recursive(3, 12, 3, |inner| {
-            prop_oneof![
-                prop::collection::vec(inner.clone(), 0..3).prop_map(Json::from),
-                prop::collection::btree_map("[a-c]{1,2}", inner, 0..3)
-                    .prop_map(|m| Json::Object(m.into_iter().collect())),
-            ]
-        })
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(48))]
-        #[test]
-        fn a_json_value_reads_as_written_after_an_overwrite(first in any_json(), second in any_json()) {
-            let one = edited(&Field::default(), 1, &first);
-            prop_assert_eq!(read(&one.cells()), Some(first.clone()));
-            let two = edited(&one, 2, &second);
-            prop_assert_eq!(two == one, first == second);
-            prop_assert_eq!(read(&two.cells()), Some(second));
-        }
-    }
-}
+mod tests;

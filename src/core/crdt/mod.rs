@@ -22,6 +22,7 @@
 //! `crdt` knows schemas, pages, connections or the current time. Start with [`live`] and [`register`]. `law_tests`
 //! tests every kind against the same laws.
 
+pub(crate) mod alignment;
 pub mod based;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod cell;

@@ -47,13 +47,12 @@ struct Text;
 impl Content for Text {
     const EMPTY: ObjType = ObjType::Text;
     const IS_ALWAYS_WHOLE: bool = false;
-    const SET_VERSION: &'static str = "";
 
     fn read(document: &AutoCommit) -> Option<Json> {
         document.text(object(document).ok()?).ok().map(Json::from)
     }
 
-    fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError> {
+    fn set(document: &mut AutoCommit, new: &Json, _: bool) -> Result<(), EditError> {
         set(document, &object(document)?, new.as_str().unwrap_or_default())
     }
 }

@@ -28,7 +28,12 @@ const QUICK_EDITS_MAX: usize = 16;
 pub enum NewValue<'a> {
     Text(&'a [TextEdit<'a>]),
     Json(&'a Json),
-    JsonEdits(&'a [JsonEdit]),
+    /// See `json::edit`.
+    JsonEdits {
+        whole: Option<&'a Json>,
+        edits: &'a [JsonEdit],
+        rewrites: bool,
+    },
 }
 
 /// The computed edits, in the order in which a plan asks for them.
@@ -103,7 +108,7 @@ impl Drafts {
         let draft = match new_value {
             NewValue::Text(steps) => text::edit(cells, me, steps),
             NewValue::Json(new) => json::set(cells, me, new),
-            NewValue::JsonEdits(edits) => json::edit(cells, me, edits),
+            NewValue::JsonEdits { whole, edits, rewrites } => json::edit(cells, me, whole, edits, rewrites),
         };
         if self.mode == Mode::Recording {
             self.made.borrow_mut().push_back((new_value.mark(name, cells), draft.clone()));
@@ -118,7 +123,9 @@ impl NewValue<'_> {
         match self {
             Self::Text(edits) => edits.iter().map(|edit| 64 + edit.text().len()).sum(),
             Self::Json(new) => size(new),
-            Self::JsonEdits(edits) => edits.iter().map(|edit| 64 + edit.value.as_ref().map_or(0, size)).sum(),
+            Self::JsonEdits { whole, edits, .. } => {
+                edits.iter().map(|edit| 64 + edit.value.as_ref().map_or(0, size)).chain(whole.map(size)).sum()
+            }
         }
     }
 

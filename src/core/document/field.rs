@@ -114,7 +114,10 @@ impl<'p> FieldPlan<'p> {
         match used.kind {
             kind if kind.is_counter() => counter::renew(&mut self.plan, seen, kind),
             FieldKind::Text => self.collaborate(seen, used.kind, NewValue::Text(&[]), true)?,
-            FieldKind::Json => self.collaborate(seen, used.kind, NewValue::JsonEdits(&[]), true)?,
+            FieldKind::Json => {
+                let unchanged = NewValue::JsonEdits { whole: None, edits: &[], rewrites: false };
+                self.collaborate(seen, used.kind, unchanged, true)?;
+            }
             _ => register::renew(&mut self.plan, cell, used.keeps_base),
         }
         Ok(())
@@ -167,7 +170,11 @@ impl<'p> FieldPlan<'p> {
             }
             FieldKind::Json => {
                 let new_value = match intent {
-                    Intent::Revise(revised) if !revised.steps.is_empty() => NewValue::JsonEdits(&revised.steps),
+                    Intent::Revise(Revised { steps, named, .. }) => NewValue::JsonEdits {
+                        whole: steps.is_empty().then_some(value),
+                        edits: if steps.is_empty() { &named.unchanged } else { steps },
+                        rewrites: !named.parts.is_empty(),
+                    },
                     _ => NewValue::Json(value),
                 };
                 return self.collaborate(seen, kind, new_value, is_put);

@@ -52,6 +52,8 @@ pub(super) fn apply_patch(document: &mut Value, patch: &Patch, bytes_max: usize)
             path: path.tokens().map(|token| token.decoded().into_owned()).collect(),
             value: value.cloned(),
             inserts: !matches!(operation, PatchOperation::Replace(_)),
+            begins_move: value.is_none()
+                && matches!(operation, PatchOperation::Move(it) if it.from.parent() == it.path.parent()),
         };
         match operation {
             PatchOperation::Test(test)

@@ -109,7 +109,8 @@ pub fn read(seen: &[TypedCell<'_>], field: &Field) -> Option<Json> {
 }
 
 /// Returns the concurrent values of a field, each with its newest entry. The newest value is first. These are the
-/// values of several types, of a contested register, or the assignments of a counter. They may all be equal.
+/// values of several types, of a contested register, the assignments of a counter, or the versions of a JSON value
+/// whose merge has lost a change. They may all be equal.
 pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
     let (kinds, register) = (live_kinds(seen), cell_of(seen, FieldKind::Contested));
     let has_set = kinds.iter().any(|kind| kind.is_set());
@@ -134,6 +135,8 @@ pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(Live<'a>, Json
         let kinds = kinds.into_iter().filter(|kind| kind.is_register());
         let is_contested = |kind: &FieldKind| cell_of(seen, *kind).is_some_and(|cell| cell.live.len() > 1);
         kinds.filter(is_contested).flat_map(|kind| values_of(seen, kind, used)).collect()
+    } else if used.kind == FieldKind::Json {
+        json_versions(seen)
     } else {
         Vec::new()
     };
@@ -144,12 +147,22 @@ pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(Live<'a>, Json
     siblings
 }
 
-/// All written entries of a register, or the single value of any other kind.
+fn json_versions<'a>(seen: &[TypedCell<'a>]) -> Vec<(Live<'a>, Json)> {
+    json::siblings(&Cells::of(seen, FieldKind::Json))
+        .into_iter()
+        .map(|(entry, version)| (entry, version.value))
+        .collect()
+}
+
+/// All written entries of a register, the conflicting versions of a JSON value, or the single value of any other kind.
 fn values_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, used: &Field) -> Vec<(Live<'a>, Json)> {
     if kind.is_register() {
         let entries = cell_of(seen, kind).into_iter().flat_map(|state| &state.live);
         let written = entries.filter(|entry| !Value::is_count(entry.value));
         return written.filter_map(|entry| Some((*entry, Value::decode(entry.value).ok()?.into_json()))).collect();
+    }
+    if let Some(versions) = (kind == FieldKind::Json).then(|| json_versions(seen)).filter(|all| !all.is_empty()) {
+        return versions;
     }
     let field = if kind == used.kind { *used } else { Field::of(kind) };
     let newest =

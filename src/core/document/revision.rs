@@ -13,6 +13,7 @@ use super::edit::PlanError;
 use super::patch::apply_patch;
 use super::schema::Schema;
 use super::view::DocumentView;
+use crate::crdt::FieldKind;
 use crate::crdt::json::JsonEdit;
 
 /// The maximum size of a document's JSON text after a JSON Patch. A request has the same limit.
@@ -62,6 +63,8 @@ pub(super) struct Named {
     pub is_whole: bool,
     /// The first name of each path into the field.
     pub parts: BTreeSet<String>,
+    /// The values in a merge patch of a `json` field that the field has already.
+    pub unchanged: Vec<JsonEdit>,
 }
 
 /// The reason why a patch does not apply. Nothing was changed.
@@ -86,7 +89,7 @@ impl Revision {
             old.extend(schema.defaults.clone());
         }
         let mut fields = match patch {
-            Patch::Merge(Json::Object(patch)) => merged(old, schema.with_current_names(patch)?),
+            Patch::Merge(Json::Object(patch)) => merged(old, schema.with_current_names(patch)?, schema),
             Patch::Merge(_) => return Err(not_an_object()),
             Patch::Json(patch) => patched(old, with_current_names(patch, schema))?,
             Patch::Put(new) => {
@@ -122,8 +125,9 @@ impl Revised {
         let is_contested = shown.has_siblings(&self.name, None);
         if self.named.is_whole && !is_contested {
             let keys = self.new.iter().filter_map(Json::as_object).flat_map(|new| new.keys().cloned());
-            self.named = Named { is_whole: false, parts: keys.collect() };
+            self.named = Named { parts: keys.collect(), ..Named::default() };
         }
+        self.named.unchanged.clear();
         self.named.parts.retain(|key| is_contested || shown.has_siblings(&self.name, Some(key)));
         self.old != self.new || self.named != Named::default() || shown.ttl_ms.contains_key(&self.name)
     }
@@ -140,12 +144,15 @@ impl Revised {
     }
 }
 
-fn merged(mut old: Fields, patch: Fields) -> Vec<Revised> {
+fn merged(mut old: Fields, patch: Fields, schema: &Schema) -> Vec<Revised> {
     let revise = |(name, patch): (String, Json)| {
         let old = old.remove(&name);
         let is_whole = !(patch.is_object() && old.as_ref().is_some_and(Json::is_object));
         let members = patch.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-        let named = Named { is_whole, parts: members.map(|(key, _)| key.clone()).collect() };
+        let mut named = Named { is_whole, parts: members.map(|(key, _)| key.clone()).collect(), unchanged: Vec::new() };
+        if let Some(old) = old.as_ref().filter(|_| schema.field(&name).is_some_and(|it| it.kind == FieldKind::Json)) {
+            find_unchanged(old, &patch, &mut Vec::new(), &mut named.unchanged);
+        }
         let new = match patch {
             Json::Null => None,
             Json::Object(_) => {
@@ -158,6 +165,18 @@ fn merged(mut old: Fields, patch: Fields) -> Vec<Revised> {
         (old != new || named != Named::default()).then_some(Revised { name, old, new, named, steps: Vec::new() })
     };
     patch.into_iter().filter_map(revise).collect()
+}
+
+fn find_unchanged(old: &Json, patch: &Json, path: &mut Vec<String>, found: &mut Vec<JsonEdit>) {
+    for (key, new) in patch.as_object().into_iter().flatten().filter(|(_, new)| !new.is_null() && !new.is_array()) {
+        path.push(key.clone());
+        if new.is_object() {
+            find_unchanged(&old[key], new, path, found);
+        } else if old[key] == *new {
+            found.push(JsonEdit { path: path.clone(), value: Some(new.clone()), inserts: false, begins_move: false });
+        }
+        path.pop();
+    }
 }
 
 fn patched(old: Fields, patch: json_patch::Patch) -> Result<Vec<Revised>, PatchError> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_base::conflict::Lost;
 use serde::Serialize;
 use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
@@ -14,9 +15,10 @@ use super::reading::{self, in_use};
 use super::schema::{Field, Schema};
 use crate::clock::{Dot, ReplicaTable};
 use crate::crdt::cell::{CellKey, CellRef, FIELD_BYTES_MAX, is_removed_shares};
-use crate::crdt::field::TypedCell;
+use crate::crdt::collaborative::Cells;
+use crate::crdt::field::{TypedCell, live_kinds};
 use crate::crdt::value::integer_to_json;
-use crate::crdt::{FieldKind, Live, NoBase, Value, based, counter, map};
+use crate::crdt::{FieldKind, Live, NoBase, Value, based, counter, json, map};
 
 pub use folkmoot_base::conflict::{Sibling, present};
 
@@ -42,6 +44,9 @@ pub struct DocumentView {
     /// The counters among `siblings`. Their type decides between the assignments, not a resolver.
     #[serde(skip)]
     pub assigned: Vec<String>,
+    /// The `json` fields among `siblings`, each with the changes that its merge has lost.
+    #[serde(skip)]
+    pub overruled: BTreeMap<String, Vec<Lost>>,
     /// The time to live of each field that has one, in ms.
     #[serde(skip)]
     pub ttl_ms: BTreeMap<String, u64>,
@@ -124,6 +129,11 @@ impl DocumentView {
         self.siblings.contains_key(&*path::join(field, key))
     }
 
+    /// True if this sibling is a version of a `json` field, and readers see all its changes.
+    pub fn has_merged(&self, register: &str, sibling: &Sibling) -> bool {
+        self.overruled.get(register).is_some_and(|all| !all.iter().any(|lost| lost.dots.contains(&sibling.dot)))
+    }
+
     /// Returns the value of a field. Notes its siblings, and whether a quorum decides it.
     fn read(
         &mut self,
@@ -168,6 +178,15 @@ impl DocumentView {
             for (entry, value) in &mut values {
                 *value = counter::count_if_won(seen, entry).map_or(value.take(), integer_to_json);
             }
+        }
+        if live_kinds(seen)[..] == [FieldKind::Json] {
+            let lost = json::siblings(&Cells::of(seen, used.kind)).into_iter().flat_map(|(entry, version)| {
+                version
+                    .lost
+                    .into_iter()
+                    .map(move |lost| Lost { dots: vec![print_dot(entry.dot, replica_table)], ..lost })
+            });
+            self.overruled.insert(name.to_owned(), lost.collect());
         }
         let (base, no_base) = (base.clone().and_then(Result::ok), base.and_then(Result::err));
         let describe =

@@ -144,7 +144,8 @@ impl<'a> Split<'a> {
         for cell in leftovers::without(document).cells() {
             let Some((register, kind)) = Register::of(&cell) else { continue };
             let register = register.current(schema);
-            let siblings = view.siblings.get(&register.name());
+            let siblings =
+                view.siblings.get(&register.name()).filter(|_| !view.overruled.contains_key(&register.name()));
             let write = |entry: EntryRef<'_>| match (kind, entry.value) {
                 (Contested | Flag | Fww | Lww | Mv, value) => {
                     self.write(&entry, value.map(Value::decode).transpose().ok()?.map(Value::into_json))

@@ -117,7 +117,7 @@ async fn an_undo_also_restores_values_of_fww_and_max_fields() {
 }
 
 #[tokio::test]
-async fn a_partly_overruled_json_value_is_in_the_ledger() {
+async fn a_partly_overruled_json_value_is_a_conflict_and_in_the_ledger() {
     let world = ConflictCluster::start().await;
     world.schema("things", "[fields.f]\ntype = \"json\"\n").await;
     world.http(WEST).put("things/1", json!({ "f": { "owner": null } })).await.ok();
@@ -131,6 +131,12 @@ async fn a_partly_overruled_json_value_is_in_the_ledger() {
         let values: Vec<_> = items.as_array().unwrap().iter().map(|item| &item["value"]).collect();
         assert_eq!(values, [&lost], "node {node}");
     }
+    let conflict = world.conflict("things/1").await;
+    let [change] = &conflict["overruled"].as_array().unwrap()[..] else { panic!("{conflict}") };
+    assert_eq!([&conflict["status"], &change["path"]], ["settled", "owner"]);
+    assert_eq!([&change["kept"], &change["lost"]], [&read["owner"], &lost["owner"]]);
+    world.cli(&["conflicts", "resolve", "things/1", "--value", &read.to_string()]).await.ok();
+    assert!(world.conflicts_of("things/1").await.is_empty());
 }
 
 #[tokio::test]

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use serde_json::Value as Json;
-use smallvec::smallvec;
 
 use super::{Conflicts, Context, Documents, Finding};
 use crate::clock::Dot;
 use crate::conflict::knowledge::DISPUTES;
-use crate::crdt::collaborative::{Cells, generations};
-use crate::crdt::{FieldKind, Live, State, Value, json, map};
+use crate::crdt::collaborative::generations;
+use crate::crdt::{FieldKind, Live, Value, map};
 use crate::document::address::collection_of;
 use crate::document::collections::{MAILBOXES, REPEATS};
 use crate::document::view::print_dot;
@@ -115,7 +114,7 @@ impl Conflicts {
                 self.of(name).iter().find(|conflict| conflict.field.as_deref() == Some(&**register)).cloned();
             let shown = conflict.as_ref().and_then(|conflict| conflict.value.as_ref());
             let winner = siblings.iter().find(|sibling| shown.is_none_or(|shown| sibling.value == *shown));
-            for sibling in siblings {
+            for sibling in siblings.iter().filter(|sibling| !view.has_merged(register, sibling)) {
                 if self.reader(cx).is_recorded(name, &sibling.dot, register) {
                     continue;
                 }
@@ -138,12 +137,15 @@ impl Conflicts {
 
 impl<'a> Documents<'a> {
     /// The state notes different values within one cell. Only a check finds these siblings: values under two names of a
-    /// renamed field, a set or a counter that continues from one of several values, and equal values that add up.
+    /// renamed field, a set or a counter that continues from one of several values, equal values that add up, and
+    /// versions of a JSON value that a removal had hidden.
     pub(super) fn has_unnoted_siblings(&self, name: &str) -> bool {
         let listed = self.conflicts.of(name);
         let are_equal = |all: &[Sibling]| all.len() > 1 && all.iter().all(|it| it.value == all[0].value);
         self.has_strays(name)
-            || listed.iter().any(|conflict| are_equal(&conflict.siblings))
+            || listed
+                .iter()
+                .any(|conflict| are_equal(&conflict.siblings) || conflict.resolver == Some(FieldKind::Json.name()))
             || !listed.is_empty() && self.state.had_mixed_types(name)
     }
 
@@ -169,7 +171,7 @@ impl<'a> Documents<'a> {
             return None;
         }
         let value = match kind {
-            FieldKind::Json => self.overruled_json(sibling, &field)?,
+            FieldKind::Json => self.overruled_json(&sibling.document, &field, &dot)?,
             _ => Value::decode(&sibling.value).map_or(Json::Null, Value::into_json),
         };
         let conflict =
@@ -195,14 +197,11 @@ impl<'a> Documents<'a> {
         })
     }
 
-    /// The JSON value that `sibling` wrote. `None` if the merged value contains all of it.
-    fn overruled_json(&self, sibling: &NewSibling, field: &str) -> Option<Json> {
-        let replica = *self.state.replica_table().id(sibling.dot.slot());
-        let entry = Live { dot: sibling.dot, replica, at: sibling.at, value: &sibling.value };
-        let version =
-            json::read(&Cells { snapshots: State { live: smallvec![entry], ..State::default() }, ..Cells::default() })?;
-        let shown = self.view(&sibling.document).and_then(|mut view| view.fields.remove(&*path::field(field)));
-        (!shown.is_some_and(|shown| keeps(&shown, &version))).then_some(version)
+    /// The JSON value that the write `dot` stored. `None` if the merged value has all its changes.
+    fn overruled_json(&self, document: &str, field: &str, dot: &str) -> Option<Json> {
+        let view = self.view(document)?;
+        let version = view.siblings.get(field)?.iter().find(|sibling| sibling.dot == dot)?;
+        (!view.has_merged(field, version)).then(|| version.value.clone())
     }
 
     /// The entry that a register of this kind shows now.
@@ -226,18 +225,5 @@ impl<'a> Documents<'a> {
             _ => entries.max_by_key(|entry| (!entry.value.is_some_and(Value::is_count), rank(entry))),
         };
         shown.map(|entry| entry.dot)
-    }
-}
-
-/// Returns true if `merged` contains everything in `version`.
-fn keeps(merged: &Json, version: &Json) -> bool {
-    match (merged, version) {
-        (Json::Object(merged), Json::Object(version)) => {
-            version.iter().all(|(key, value)| merged.get(key).is_some_and(|merged| keeps(merged, value)))
-        }
-        (Json::Array(merged), Json::Array(version)) => {
-            version.iter().all(|item| merged.iter().any(|merged| keeps(merged, item)))
-        }
-        _ => merged == version,
     }
 }

@@ -64,9 +64,7 @@ impl State {
     pub(super) fn note_siblings(&mut self, at: u32, old: CellRef<'_>, new: CellRef<'_>, (had, has): (bool, bool)) {
         let Some(kind) = CellKey::decode(new.key).and_then(|key| register_kind(&key)) else { return };
         // A schema can declare any register as contested later.
-        if kind != FieldKind::Json {
-            self.count_contested(at, had && !is_unanimous(old), has && !is_unanimous(new));
-        }
+        self.count_contested(at, had && !is_unanimous(old), has && !is_unanimous(new));
         if has && competes(new) {
             let stored = &self.stored[at as usize];
             // Entries that had siblings before are listed already.

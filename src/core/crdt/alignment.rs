@@ -1,0 +1,85 @@
+//! Finds out which elements of a new list are elements of the old one.
+
+use std::ops::Range;
+
+use imara_diff::{Algorithm, Diff, InternedInput, Interner};
+use rustc_hash::FxHashMap;
+use serde_json::Value as Json;
+
+/// The members that identify an object in a list. The first one that it has counts.
+pub const IDENTIFYING: [&str; 3] = ["id", "key", "name"];
+/// A changed element is compared with this many elements of the old list. Otherwise it counts as a new one.
+pub const CANDIDATES_MAX: usize = 256;
+
+/// The member that identifies an element, and its value.
+pub type Identity<'a> = (&'static str, &'a Json);
+
+/// Where an element of the new list comes from. The numbers are indexes into the old list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// It is this element, perhaps with changes inside.
+    Kept(usize),
+    /// The same, but it has changed places with others.
+    Moved(usize),
+    /// It stands where this element was, and neither has an identity.
+    Replaces(usize),
+    New,
+}
+
+pub fn identity(element: &Json) -> Option<Identity<'_>> {
+    identity_by(|name| element.get(name))
+}
+
+/// Like [`identity`], for an element whose members `get` returns.
+pub fn identity_by<'a>(get: impl Fn(&str) -> Option<&'a Json>) -> Option<Identity<'a>> {
+    let first = IDENTIFYING.into_iter().find_map(|name| Some((name, get(name)?)));
+    first.filter(|(_, value)| value.is_string() || value.is_number())
+}
+
+/// The index of each identity in a list, or `None` if several elements have it.
+pub type Indexes<'a> = FxHashMap<Identity<'a>, Option<usize>>;
+
+pub fn indexes(list: &[Json]) -> Indexes<'_> {
+    let mut indexes = FxHashMap::default();
+    for (index, identity) in list.iter().enumerate().filter_map(|(index, it)| Some((index, identity(it)?))) {
+        indexes.entry(identity).and_modify(|only| *only = None).or_insert(Some(index));
+    }
+    indexes
+}
+
+/// The source of each element of `new`. `is_same` says whether an old element has become a new one by a change inside.
+pub fn align<'a>(old: &'a [Json], new: &'a [Json], is_same: fn(&Json, &Json) -> bool) -> Vec<Source> {
+    let (before, after) = (indexes(old), indexes(new));
+    let old_index = |it: &'a Json| identity(it).and_then(|it| after.get(&it)?.and(*before.get(&it)?));
+    let mut input = InternedInput { before: Vec::new(), after: Vec::new(), interner: Interner::new(old.len()) };
+    input.update_before(old.iter().map(|it| old_index(it).ok_or(it)));
+    input.update_after(new.iter().map(|it| old_index(it).ok_or(it)));
+    let mut diff = Diff::compute(Algorithm::Myers, &input);
+    // Among equal elements, an edit has several possible places. All writers must choose the same one.
+    diff.postprocess_no_heuristic(&input);
+    let replace = |gone: Range<usize>, come: Range<usize>, sources: &mut [Source]| {
+        let (gone, come) =
+            (gone.filter(|n| identity(&old[*n]).is_none()), come.filter(|n| identity(&new[*n]).is_none()));
+        gone.zip(come).for_each(|(from, to)| sources[to] = Source::Replaces(from));
+    };
+    let (mut sources, mut next) = (Vec::with_capacity(new.len()), 0);
+    for hunk in diff.hunks() {
+        sources.extend((next..hunk.before.start as usize).map(Source::Kept));
+        next = hunk.before.end as usize;
+        let (mut from, mut to) = (hunk.before.start as usize, sources.len());
+        for element in &new[hunk.after.start as usize..hunk.after.end as usize] {
+            if let Some(moved) = old_index(element) {
+                sources.push(Source::Moved(moved));
+            } else if let Some(kept) = (from..next).take(CANDIDATES_MAX).find(|n| is_same(&old[*n], element)) {
+                replace(from..kept, to..sources.len(), &mut sources);
+                sources.push(Source::Kept(kept));
+                (from, to) = (kept + 1, sources.len());
+            } else {
+                sources.push(Source::New);
+            }
+        }
+        replace(from..next, to..sources.len(), &mut sources);
+    }
+    sources.extend((next..old.len()).map(Source::Kept));
+    sources
+}

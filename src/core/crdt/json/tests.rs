@@ -1,0 +1,164 @@
+use super::*;
+use crate::crdt::collaborative::tests::{Field, replica};
+use proptest::prelude::*;
+use serde_json::json;
+
+fn edited(field: &Field, n: u8, new: &Json) -> Field {
+    field.after(n, set(&Cells { is_gate_open: true, ..field.cells() }, replica(n), new))
+}
+
+#[test]
+fn concurrently_created_objects_merge_key_by_key() {
+    let a = edited(&Field::default(), 1, &json!({"disk": {"size": 1}, "a": [1, 2]}));
+    let b = edited(&Field::default(), 2, &json!({"net": "eth0"}));
+    let both = read(&a.joined(&b).cells()).unwrap();
+    assert_eq!(both, json!({"disk": {"size": 1}, "a": [1, 2], "net": "eth0"}));
+}
+
+#[test]
+fn a_concurrent_insertion_and_removal_in_a_list_both_apply() {
+    let first = edited(&Field::default(), 1, &json!(["a", "b", "c"]));
+    let a = edited(&first, 1, &json!(["a", "new", "b", "c"]));
+    let b = edited(&first, 2, &json!(["a", "b"]));
+    assert_eq!(read(&a.joined(&b).cells()).unwrap(), json!(["a", "new", "b"]));
+}
+
+#[test]
+fn concurrent_nested_edits_are_both_kept() {
+    let first = edited(&Field::default(), 1, &json!({"disk": {"size": 1, "kind": "ssd"}}));
+    let a = edited(&first, 1, &json!({"disk": {"size": 2, "kind": "ssd"}}));
+    let b = edited(&first, 2, &json!({"disk": {"size": 1}}));
+    assert_eq!(read(&a.joined(&b).cells()).unwrap(), json!({"disk": {"size": 2}}));
+}
+
+fn any_json() -> impl Strategy<Value = Json> {
+    let leaf = prop_oneof![
+        Just(Json::Null),
+        any::<bool>().prop_map(Json::from),
+        any::<i64>().prop_map(Json::from),
+        any::<u64>().prop_map(Json::from),
+        any::<f64>().prop_map(Json::from),
+        "[a-zé]{0,6}".prop_map(Json::from),
+    ];
+    leaf.prop_recursive(3, 12, 3, |inner| {
+        prop_oneof![
+            prop::collection::vec(inner.clone(), 0..3).prop_map(Json::from),
+            prop::collection::btree_map("[a-c]{1,2}", inner, 0..3).prop_map(|m| Json::Object(m.into_iter().collect())),
+        ]
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+    #[test]
+    fn a_json_value_reads_as_written_after_an_overwrite(first in any_json(), second in any_json()) {
+        let one = edited(&Field::default(), 1, &first);
+        prop_assert_eq!(read(&one.cells()), Some(first.clone()));
+        let two = edited(&one, 2, &second);
+        prop_assert_eq!(two == one, first == second);
+        prop_assert_eq!(read(&two.cells()), Some(second));
+    }
+}
+
+/// The merged value, and the paths of the lost changes.
+fn merged(before: Json, one: Json, other: Json) -> (Json, Vec<String>) {
+    let first = edited(&Field::default(), 1, &before);
+    let both = edited(&first, 1, &one).joined(&edited(&first, 2, &other));
+    let value = read(&both.cells()).unwrap();
+    let written_back = edited(&both, 3, &value);
+    assert_eq!((read(&written_back.cells()), siblings(&written_back.cells()).len()), (Some(value.clone()), 0));
+    (value, siblings(&both.cells()).into_iter().flat_map(|(_, it)| it.lost).map(|lost| lost.path).collect())
+}
+
+#[test]
+fn exactly_the_lost_changes_are_listed() {
+    for row in [
+        json!([{"a": 1, "b": 1}, {"a": 2, "b": 1}, {"a": 1, "b": 2}, []]),
+        json!([{"a": 1, "b": 1}, {"a": 2, "b": 1}, {"a": 2}, []]),
+        json!([{"o": {"a": 1, "b": 1}}, {}, {"o": {"a": 1}}, []]),
+        json!([{}, {"o": {"l": [1]}}, {"o": {"l": [1]}, "b": 1}, []]),
+        json!([[1, 2, 3], [2, 3], [1, 2, 4, 5], []]),
+        json!([{"a": 1, "b": 1}, {"a": 2, "b": 2}, {"a": 3, "b": 1}, ["a"]]),
+        json!([{"o": {"a": 1, "b": 1}}, {}, {"o": {"a": 1, "b": 2}}, ["o.b"]]),
+        json!([{"a": 1}, {}, {"a": 2}, ["a"]]),
+        json!([[1, 2], [1], [1, 3], ["[1]"]]),
+        json!([[0, 5, 7], [5, 5, 7], [7, 5, 7], ["[0]"]]),
+        json!([[], [{"id": 1, "v": 1}], [{"id": 1, "v": 2}], ["[id=1].v"]]),
+        json!([1, 2, 3, ["."]]),
+    ] {
+        assert_eq!(json!(merged(row[0].clone(), row[1].clone(), row[2].clone()).1), row[3], "{row}");
+    }
+}
+
+#[test]
+fn an_element_with_a_name_exists_once_unless_a_writer_repeats_it() {
+    let (a, b) = (json!({"name": "a"}), json!({"name": "b"}));
+    assert_eq!(merged(json!([1]), json!([1, a]), json!([b, 1, a])), (json!([b, 1, a]), vec![]));
+    assert_eq!(merged(json!([1]), json!([1, a, a]), json!([b, 1])), (json!([b, 1, a, a]), vec![]));
+}
+
+#[test]
+fn an_element_that_both_sides_replace_has_one_of_the_values() {
+    let (value, _) = merged(json!(["-p", "80"]), json!(["-p", "81"]), json!(["-p", "82"]));
+    assert!(value == json!(["-p", "81"]) || value == json!(["-p", "82"]), "{value}");
+}
+
+#[test]
+fn a_move_changes_only_the_order() {
+    let ([a, b, c], done) = ([1, 2, 3].map(|id| json!({"id": id})), json!({"id": 3, "done": true}));
+    let beside_move = |other| merged(json!([a, b, c]), json!([c, a, b]), other);
+    assert_eq!(beside_move(json!([a, b])), (json!([a, b]), vec![]));
+    assert_eq!(beside_move(json!([a, b, done])), (json!([done, a, b]), vec![]));
+    assert_eq!(beside_move(json!([done, a, b])), (json!([done, a, b]), vec![]));
+}
+
+#[test]
+fn no_pointer_is_written_before_the_gate_opens() {
+    let first = edited(&Field::default(), 1, &json!([{"id": 1}, {"id": 2}]));
+    for is_gate_open in [false, true] {
+        let cells = Cells { is_gate_open, ..first.cells() };
+        let patched = edit(&cells, replica(1), None, &moving(0, 1, json!({"id": 1})), true);
+        for draft in [patched, set(&cells, replica(1), &json!([{"id": 2}, {"id": 1}]))] {
+            let document = AutoCommit::load(first.after(1, draft).cells().snapshots.live[0].value).unwrap();
+            assert_eq!(list::has_any_moves(&document), is_gate_open);
+        }
+    }
+}
+
+fn step(index: usize, value: Option<Json>, inserts: bool) -> JsonEdit {
+    JsonEdit { path: vec![index.to_string()], value, inserts, begins_move: false }
+}
+
+fn moving(from: usize, to: usize, value: Json) -> Vec<JsonEdit> {
+    vec![JsonEdit { begins_move: true, ..step(from, None, true) }, step(to, Some(value), true)]
+}
+
+fn any_list() -> impl Strategy<Value = Vec<Json>> {
+    let element =
+        (0..3, 0..5, 0..2).prop_map(|(kind, id, v)| if kind == 0 { json!(id) } else { json!({"id": id, "v": v}) });
+    prop::collection::vec(element, 1..7)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+    #[test]
+    fn a_list_reads_as_written_after_moves(
+        rounds in prop::collection::vec((any_list(), 0..7usize, 0..7usize, 0..4usize), 1..5),
+    ) {
+        let mut field = Field::default();
+        for (mut list, from, to, then) in rounds {
+            field = edited(&field, 1, &json!(list));
+            prop_assert_eq!(read(&field.cells()), Some(json!(list)));
+            let (from, to) = (from % list.len(), to % list.len());
+            let moved = list.remove(from);
+            list.insert(to, moved.clone());
+            let value = [None, Some(moved.clone()), Some(json!(9)), Some(json!(9))][then].clone();
+            let inserts = then == 3;
+            list.splice(to..to + usize::from(!inserts), value.clone());
+            let edits = [moving(from, to, moved), vec![step(to, value, inserts)]].concat();
+            let draft = edit(&Cells { is_gate_open: true, ..field.cells() }, replica(1), None, &edits, true);
+            field = field.after(1, draft);
+            prop_assert_eq!(read(&field.cells()), Some(json!(list)));
+        }
+    }
+}
