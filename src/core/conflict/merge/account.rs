@@ -39,6 +39,8 @@ pub enum Why {
     Removal(Removal),
     /// The merged value did not pass the check, so the newest side is the result.
     Refused,
+    /// The sides edited different places of a list, and all edits are kept.
+    Apart,
 }
 
 impl fmt::Display for Why {
@@ -52,6 +54,7 @@ impl fmt::Display for Why {
             Why::Removal(removal) => {
                 write!(f, "one side edited the value, another removed it: `removal` is `{}`", removal.name())
             }
+            Why::Apart => f.write_str("the edits are at different places of the list"),
             Why::Refused => f.write_str("the merged value did not pass the check: the newest side is kept as it is"),
         }
     }

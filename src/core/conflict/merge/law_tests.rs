@@ -39,6 +39,13 @@ fn rules_of(strategies: &'static [&'static str]) -> impl Strategy<Value = Rules>
     })
 }
 
+/// Makes each list without a rule one value, as it is for [`flat`]. Edits of such lists have a test of their own.
+fn with_whole_lists(rules: &Rules) -> Rules {
+    let mut written = rules.to_json();
+    ["*", "*.*", "*.*.*"].into_iter().for_each(|path| written["lists"][path] = json!("atomic"));
+    Rules::parse(&written.to_string()).unwrap()
+}
+
 const ALL: &[&str] = &["newest", "oldest", "max", "min", "union", "keep_base", "sum_of_changes"];
 
 fn scalar() -> impl Strategy<Value = Json> {
@@ -128,7 +135,7 @@ struct MergeCase {
 
 impl MergeCase {
     fn merge(&self, rules: &Rules) -> Merged {
-        merge(Some(&self.base), &self.given(), rules, &|_| Ok(())).unwrap()
+        merge(Some(&self.base), &self.given(), &with_whole_lists(rules), &|_| Ok(())).unwrap()
     }
 
     fn given(&self) -> Vec<Side<'_>> {
@@ -418,6 +425,24 @@ proptest! {
         prop_assert_eq!(world.merge(&rules).value, json!(expected));
     }
 
+    /// Each stretch of the list belongs to one side, and ends with an element that nobody changes.
+    #[test]
+    fn separate_edits_of_a_list_are_all_kept(
+        stretches in prop::collection::vec((0..3u64, 0..3usize, 0..3usize), 1..6),
+    ) {
+        let list = |is_edited: &dyn Fn(u64) -> bool| -> Json {
+            let elements = stretches.iter().enumerate().flat_map(|(at, (side, old, new))| {
+                let (state, len) = if is_edited(*side) { ("new", *new) } else { ("old", *old) };
+                (0..len).map(move |n| json!(format!("{state} {at} {n}"))).chain([json!(at)])
+            });
+            elements.collect()
+        };
+        let sides = (0..3).map(|side| (list(&|it| it == side), side)).collect();
+        let world = MergeCase { base: list(&|_| false), sides };
+        let merged = merge(Some(&world.base), &world.given(), &Rules::default(), &|_| Ok(())).unwrap();
+        prop_assert_eq!((merged.value, merged.overruled), (list(&|_| true), Vec::new()));
+    }
+
     #[test]
     fn the_strategy_fail_never_overrules_a_change(world in world(0..4)) {
         let rules = Rules::parse("default = \"fail\"").unwrap();
@@ -431,7 +456,7 @@ proptest! {
     fn a_refused_merge_returns_the_newest_side(world in ranked_world(), rules in rules_of(ALL)) {
         let newest = &world.sides.last().unwrap().0;
         let check = |value: &Json| if value == newest { Ok(()) } else { Err("no".to_owned()) };
-        let merged = merge(Some(&world.base), &world.given(), &rules, &check).unwrap();
+        let merged = merge(Some(&world.base), &world.given(), &with_whole_lists(&rules), &check).unwrap();
         prop_assert_eq!(&merged.value, newest);
         prop_assert_eq!(merged.refused.is_some(), world.merge(&rules).value != *newest);
     }

@@ -2,8 +2,8 @@
 //!
 //! The values to merge are called *sides*. Each side is compared with the base. If only one side changed a path, its
 //! change is kept. The same change by several sides counts once. If sides changed the same path differently, the rules
-//! for that path decide, and the lost changes are listed. Objects merge by key at any depth. Lists merge as one value,
-//! as a set, or by a merge key. Server-side apply in Kubernetes has the same three list types. There can be up to 64
+//! for that path decide, and the lost changes are listed. Objects merge by key at any depth. Lists merge as in `diff3`,
+//! unless a rule makes them one value, a set, or a list with a merge key, as in Kubernetes. There can be up to 64
 //! sides. Each side has a rank, and a higher rank means newer. The order in which the sides are passed does not matter.
 //!
 //! ```
@@ -35,6 +35,7 @@
 //!     equals the base.
 //!   - A list that is malformed on one side is merged as one value. In a merge without that side, the list rule may
 //!     apply again.
+//!   - A list without a rule is one value if any two edits collide. Without the other sides, its edits may merge.
 //!   - If sides only reordered a set or a list with a merge key, `r` has the same elements in another order.
 //!
 //! The merge is not associative. It does not need to be, because all siblings are merged at once.
@@ -46,6 +47,7 @@
 
 mod account;
 mod bounds;
+mod diff3;
 #[cfg(test)]
 mod law_tests;
 mod members;

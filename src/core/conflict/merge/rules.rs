@@ -19,7 +19,7 @@
 //! | `default` | the [`Strategy`] for every path that `strategies` does not cover, by default `newest` |
 //! | `strategies` | the strategy for a path and its descendants. The most specific [`Pattern`] wins |
 //! | `removal` | the result if one side edits a path and another removes it, see [`Removal`] |
-//! | `lists` | how the list at exactly this path merges, see [`ListRule`]. By default, a list is one value |
+//! | `lists` | how the list at exactly this path merges, see [`ListRule`]. By default, as in `diff3` |
 //! | `atomic` | objects that merge as one value, such as CPU and memory that only make sense together |
 
 use std::collections::BTreeMap;
@@ -163,6 +163,12 @@ impl Rules {
         }
         let names = at.names();
         self.lists.iter().find(|(pattern, _)| pattern.matches(&names)).map_or(&ListRule::Atomic, |(_, rule)| rule)
+    }
+
+    /// Returns true if no rule says how the list at this path merges.
+    pub(super) fn is_plain_list(&self, at: &Trail<'_>) -> bool {
+        let has_rule = self.lists.iter().any(|(pattern, _)| pattern.matches(&at.names()));
+        !has_rule && !self.is_atomic(at) && self.strategy(at) != Strategy::Union
     }
 
     /// Returns true if the object at this path is one value.

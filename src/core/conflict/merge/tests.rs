@@ -199,10 +199,10 @@ fn the_strategy_chooses_a_type_and_the_values_of_that_type_merge() {
 }
 
 #[test]
-fn a_list_is_one_value_unless_a_rule_says_otherwise() {
+fn a_list_is_one_value_if_its_edits_collide() {
     let (value, losses) =
-        merged_with_notes(json!({"l": [1, 2]}), &[json!({"l": [1, 2, 3]}), json!({"l": [2]})], &Rules::default());
-    assert_eq!(value, json!({"l": [2]}));
+        merged_with_notes(json!({"l": [1, 2]}), &[json!({"l": [1, 2, 3]}), json!({"l": [1]})], &Rules::default());
+    assert_eq!(value, json!({"l": [1]}));
     assert_eq!(losses, ["l = [1,2,3] of [0]"]);
 }
 
@@ -367,4 +367,29 @@ fn verification_refuses_a_forged_report() {
     let mut sum = Account::default();
     sum.settle(&a, Sides::from_slice(&[0]), Why::Strategy(Strategy::SumOfChanges)).unwrap();
     assert_eq!(proof(&json!({"a": 3, "b": {"c": 2}}), &sum), lost(a.to_path()), "a sum that does not add up");
+}
+
+#[test]
+fn a_list_without_a_rule_merges_as_in_diff3() {
+    let strict = rules(json!({"default": "fail"}));
+    for row in [
+        json!([[1, 2, 3], [0, 1, 2, 3], [1, 2], [0, 1, 2]]),
+        json!([[1, 2, 3], [1, 2, 3, 4], [9, 2, 3, 4], [9, 2, 3, 4]]),
+        json!([[{"a": "x", "b": "x"}], [{"a": "y", "b": "x"}], [{"a": "x", "b": "y"}], [{"a": "y", "b": "y"}]]),
+        json!([[{"id": 1}], [{"id": 0}, {"id": 1, "a": 1}], [{"id": 1, "b": 1}], [{"id": 0}, {"id": 1, "a": 1, "b": 1}]]),
+    ] {
+        let sides = [row[1].clone(), row[2].clone()];
+        assert_eq!(clean(row[0].clone(), &sides, &strict), row[3]);
+        let whole = rules(json!({"default": "fail", "lists": {"l": "atomic"}}));
+        contested_at(merged(Some(json!({"l": row[0]})), &sides.map(|side| json!({"l": side})), &whole), "l");
+    }
+    for row in [
+        json!([[1], [1, 2], [1, 3]]),
+        json!([["--port", "80"], ["--socket", "80"], ["--port", "81"]]),
+        json!([[1, 2, 3], [3, 1, 2], [1, 2]]),
+        json!([[1], [{"id": 1}, 1], [1, {"id": 1}]]),
+        json!([[{"name": "ann"}], [{"name": "bob"}], [{"name": "ann", "admin": true}]]),
+    ] {
+        contested_at(merged(Some(row[0].clone()), &[row[1].clone(), row[2].clone()], &strict), ".");
+    }
 }

@@ -9,6 +9,7 @@ use serde_json::{Number, Value as Json};
 
 use super::MergeError;
 use super::account::{Account, Loss, Settlement, Why};
+use super::diff3::keeps_changes;
 use super::members::{Elements, Entries, next_key};
 use super::path::{Path, Step, Trail};
 use super::rules::{ListRule, Rules, Strategy};
@@ -97,7 +98,7 @@ pub(super) fn verify(case: &Case<'_, '_>) -> Result<(), MergeError> {
     for (number, side) in case.sides.iter().enumerate() {
         missing(case.rules, &Trail::root(), [case.base, Some(side), Some(case.result)], &mut |at, _| {
             let path = at.to_path();
-            if guarded && case.rules.strategy(at) == Strategy::Fail {
+            if guarded && case.rules.strategy(at) == Strategy::Fail && !case.is_combined(number, &path, &losses) {
                 return Err(MergeError::Contested { path });
             }
             if losses.cover(number, &path) || case.is_combined(number, &path, &losses) {
@@ -139,6 +140,11 @@ impl Case<'_, '_> {
         self.account.settled.iter().filter(here).any(|settlement| match settlement.why {
             Why::Strategy(Strategy::SumOfChanges) => self.adds_up(settlement),
             Why::Strategy(Strategy::Union) => self.is_united(side, path, losses),
+            Why::Apart => {
+                let values = [self.base, self.sides.get(side).copied(), Some(self.result)];
+                let lists = values.map(|value| path.resolve(value?)?.as_array());
+                matches!(lists, [Some(base), Some(side), Some(merged)] if keeps_changes(base, side, merged))
+            }
             _ => false,
         })
     }

@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 
 use super::MergeError;
 use super::account::{Account, Sides, Why};
+use super::diff3;
 use super::members::{Elements, Entries, next_key};
 use super::path::Trail;
 use super::rules::{ListRule, Removal, Rules, Strategy};
@@ -180,9 +181,27 @@ impl<'a, 'r> Walk<'a, 'r> {
         let merged = match kind {
             Kind::Object => Some(self.members(at, base.filter(|base| base.is_object()), &views(&groups))?),
             Kind::List(rule) => self.list(at, rule, base, &views(&groups))?,
-            Kind::One => None,
+            Kind::One => match self.plain_list(at, base, &groups) {
+                Some(items) => {
+                    self.account.settle(at, all_sides(&groups), Why::Apart)?;
+                    Some(PathOutcome::Whole(items.into()))
+                }
+                None => None,
+            },
         };
         merged.map_or_else(|| self.one(at, base, groups), Ok)
+    }
+
+    /// Merges lists without a rule. Returns `None` for other values, and if that would lose a change.
+    fn plain_list(&self, at: &Trail<'_>, base: Option<&'a Json>, groups: &Groups<'a>) -> Option<Vec<Json>> {
+        let base = base?.as_array().filter(|_| self.rules.is_plain_list(at))?;
+        let sides: Option<Vec<_>> = views(groups).iter().map(|view| Some(view.value?.as_array()?.as_slice())).collect();
+        diff3::merged(base, &sides?, |old, changed| {
+            let row = Views::from_iter(changed.iter().enumerate().map(|(side, it)| View { side, value: Some(*it) }));
+            let mut inside = Walk::new(self.rules, true);
+            let outcome = inside.value(&at.member(old), Some(old), &row).ok()?;
+            outcome.into_json(Some(old)).filter(|_| inside.account.overruled.is_empty())
+        })
     }
 
     /// Resolves different values that cannot be merged further. Picks one of them, or computes their sum or union.
