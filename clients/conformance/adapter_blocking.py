@@ -1,6 +1,7 @@
 """The adapter of the blocking Python client. Each command has its own thread. driver.py describes the protocol."""
 
 import json
+import math
 import signal
 import sys
 import threading
@@ -10,7 +11,7 @@ from typing import Any
 
 import folkmoot as fm
 from adapter import failure, options_of, say, say_change, say_item
-from folkmoot import runner, wire
+from folkmoot import drivers
 
 client: fm.Client
 command_state = threading.local()
@@ -63,7 +64,7 @@ def run(n: int, do: str, **args: Any) -> Any:
     global client
     match do:
         case "open":
-            client = fm.connect(**options_of(args))
+            client = fm.connect(**options_of(args), write_wait=math.inf)
         case "put" | "patch" | "delete" | "write" | "request" | "flush" | "close":
             getattr(client, do)(**args)
         case "get":
@@ -113,26 +114,20 @@ def answer_on_thread(command: dict[str, Any], started: threading.Event) -> None:
     started.set()
 
 
-def starts_command(owner: Any, method: str, is_before: bool) -> None:
-    """Commands must start in order. A command has started when it sends a request, or is in the client's loop."""
-    original = getattr(owner, method)
-
-    def note_start() -> None:
-        if started := getattr(command_state, "started", None):
-            started.set()
+def starts_command(method: str) -> None:
+    """Commands must start in order. A command has started when it first waits."""
+    original = getattr(drivers.BLOCKING, method)
 
     def call(*arguments: Any, **options: Any) -> Any:
-        if is_before:
-            note_start()
-        result = original(*arguments, **options)
-        note_start()
-        return result
+        if started := getattr(command_state, "started", None):
+            started.set()
+        return original(*arguments, **options)
 
-    setattr(owner, method, call)
+    setattr(drivers.BLOCKING, method, call)
 
 
-starts_command(wire.BlockingConnection, "exchange", is_before=True)
-starts_command(runner.loop(), "call_soon_threadsafe", is_before=False)
+starts_command("ready")
+starts_command("wait")
 signal.signal(signal.SIGALRM, interrupt)
 for line in sys.stdin:
     command = json.loads(line)

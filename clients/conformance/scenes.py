@@ -163,10 +163,13 @@ async def offline(cluster: Cluster, client: Driver) -> None:
     collection = f"offline-{client.name}"
     client.network.down(0, 1, 2)
     await client.open()
-    large = [client.send("put", name=f"{collection}/large", fields={"text": "x" * (6 << 20)}) for _ in range(2)]
-    await client.fails("queue-full", "put", name=f"{collection}/large", fields={"text": "x" * (6 << 20)})
+    large = [client.send("put", name=f"{collection}/large", fields={"text": "x" * (6 << 20)}) for _ in range(3)]
+    # A caller that blocks waits for room.
+    if client.name != "blocking":
+        expect((await client.result(large.pop())).get("error"), "queue-full", f"{client.name}: a write without room")
     await client.ok("close")
-    expect((await client.result(large[1])).get("error"), "unavailable", f"{client.name}: an unsent write")
+    for write in large[1:]:
+        expect((await client.result(write)).get("error"), "unavailable", f"{client.name}: an unsent write")
 
     await client.open(queue_max=3)
     sent = [client.send("put", name=f"{collection}/a", fields={"version": n}) for n in (1, 2, 3)]

@@ -31,12 +31,13 @@ from .errors import (
     Refused,
     StartError,
     TaskFailed,
+    TimedOut,
     Unavailable,
     Untrusted,
 )
 from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
 from .leases import check_lease
-from .locks import AsyncLock
+from .locks import AsyncLock, Grant
 from .messages import AsyncInbox, Dropped, Message, Sent
 from .node import AsyncNode, Node, start
 from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge
@@ -67,6 +68,7 @@ __all__ = [
     "Dropped",
     "Enter",
     "FolkmootError",
+    "Grant",
     "History",
     "Hit",
     "Inbox",
@@ -90,6 +92,7 @@ __all__ = [
     "Task",
     "TaskFailed",
     "Tasks",
+    "TimedOut",
     "Unavailable",
     "Untrusted",
     "Update",

@@ -1,15 +1,14 @@
 """The writes that have no result yet, in the order in which they are sent."""
 
-import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain, islice
 from typing import Any, Literal
 
 from . import batches
-from .errors import QueueFull, Refused
+from .drivers import Flag
+from .errors import QueueFull
 from .request import Request
 
 Priority = Literal["low", "normal", "high", "urgent"]
@@ -19,16 +18,12 @@ PRIORITIES = ("urgent", "high", "normal", "low")
 BYTES_MAX = 16 << 20
 
 
-@dataclass(eq=False)
-class Write:
-    request: Request
-    parse: Callable[[Any], Any]
-    result: asyncio.Future[Any]
-    priority: Priority
-    # Set if the write can travel with others.
-    make_part: Callable[[], batches.Part] | None
-    # The caller can cancel `result`, so `flush` waits for this event.
-    ended: asyncio.Event = field(default_factory=asyncio.Event)
+class Write(Flag[Any]):
+    """Its value is the body of the answer. `make_part` is set if the write can travel with others."""
+
+    def __init__(self, request: Request, priority: Priority, make_part: Callable[[], batches.Part] | None) -> None:
+        Flag.__init__(self)
+        self.request, self.priority, self.make_part = request, priority, make_part
 
     @cached_property
     def part(self) -> batches.Part | None:
@@ -40,28 +35,22 @@ class Write:
 
 
 class Backlog:
-    def __init__(self, writes_max: int) -> None:
+    def __init__(self, writes_max: int, bytes_max: float) -> None:
         # The writes that a node may have received. No other write can overtake or displace them.
         self.sent: dict[Write, None] = {}
         self._lanes = {priority: deque[Write]() for priority in PRIORITIES}
-        self._writes_max, self._bytes = writes_max, 0
+        self._writes_max, self._bytes_max, self._count, self.bytes = writes_max, bytes_max, 0, 0
 
     def __len__(self) -> int:
-        return sum(map(len, self._lanes.values()))
-
-    def __bool__(self) -> bool:
-        return any(self._lanes.values())
+        return self._count
 
     def __iter__(self) -> Iterator[Write]:
         return chain(*self._lanes.values())
 
     def add(self, write: Write, others: int) -> None:
         """`others` is the number of further writes that count towards the limit."""
-        if self.takes_first(write.request) and not others:
+        if not self._count and others < self._writes_max:
             return self.adopt(write)
-        if (size := len(write.request.body)) > BYTES_MAX:
-            detail = f"this write has {size} bytes, and a node accepts at most {BYTES_MAX // 2}: split the data"
-            raise Refused(413, {"type": "urn:folkmoot:problem:body-too-large", "detail": detail})
         self._make_room(write, others)
         # Earlier writes of the same document go first. Otherwise the older value would win.
         for lower in PRIORITIES[PRIORITIES.index(write.priority) + 1 :]:
@@ -70,16 +59,12 @@ class Backlog:
                 earlier.priority = write.priority
                 self._lanes[write.priority].append(earlier)
         self._lanes[write.priority].append(write)
-        self._bytes += len(write.request.body)
+        self._count, self.bytes = self._count + 1, self.bytes + len(write.request.body)
 
     def adopt(self, write: Write) -> None:
-        """Takes a write for which `takes_first` was true. So it is the oldest, and had room."""
+        """Takes a write that came when no other was waiting."""
         self._lanes[write.priority].appendleft(write)
-        self._bytes += len(write.request.body)
-
-    def takes_first(self, request: Request) -> bool:
-        """True if no write waits, and the request has room."""
-        return not self and self._writes_max > 0 and len(request.body) <= BYTES_MAX
+        self._count, self.bytes = self._count + 1, self.bytes + len(write.request.body)
 
     def next_group(self, calls_max: int) -> list[Write]:
         """The first write, and the following ones that can share its request."""
@@ -101,25 +86,19 @@ class Backlog:
 
     def finish(self, write: Write, error: Exception | None, value: Any = None) -> None:
         self._lanes[write.priority].remove(write)
-        self._bytes -= len(write.request.body)
+        self._count, self.bytes = self._count - 1, self.bytes - len(write.request.body)
         self.sent.pop(write, None)
-        write.ended.set()
-        if write.result.cancelled():
-            return
-        if error:
-            write.result.set_exception(error)
-        else:
-            write.result.set_result(value)
+        write.set(value, error)
 
     def _make_room(self, write: Write, others: int) -> None:
         """Displaces the newest writes of the priority `low`, but only if that makes enough room."""
         low = () if write.priority == "low" else reversed(self._lanes["low"])
         spare = (it for it in low if it not in self.sent and not write.shares_document(it))
-        displaced, size = list[Write](), self._bytes + len(write.request.body)
-        while len(self) + others - len(displaced) >= self._writes_max or size > BYTES_MAX:
-            if not (other := next(spare, None)):
+        displaced, size = list[Write](), self.bytes + len(write.request.body)
+        while len(self) + others - len(displaced) >= self._writes_max or size > self._bytes_max:
+            if (other := next(spare, None)) is None:
                 raise QueueFull(
-                    f"{len(self)} writes with {self._bytes} bytes wait for a node, and the limits are "
+                    f"{len(self)} writes with {self.bytes} bytes wait for a node, and the limits are "
                     f"{self._writes_max} writes and {BYTES_MAX} bytes. This write was not queued: call flush() first"
                 )
             displaced.append(other)

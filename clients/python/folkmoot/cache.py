@@ -1,19 +1,21 @@
 """The cache of a node: the results of slow tools."""
 
-import asyncio
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from asyncio import Future
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from time import monotonic
 from typing import Any, TypedDict, TypeVar, cast
 from weakref import WeakValueDictionary
 
+from .arguments import checked
+from .drivers import Driver, Places, Work
 from .errors import FolkmootError, Refused, is_crowded
-from .nodes import Nodes
+from .leases import Holding
+from .nodes import RELEASE_MAX
 from .request import Request, segment
-from .retry import Session, log
-from .shutdown import RELEASE_MAX, Restarting
+from .session import log
 from .writes import Writes
 
 T = TypeVar("T")
@@ -28,6 +30,8 @@ PAUSE = (0.2, 1.0)
 
 @dataclass(frozen=True)
 class Hit:
+    """An entry of the cache."""
+
     value: Any
     tags: list[str]
     age_ms: int
@@ -44,29 +48,24 @@ class ComputeOptions(TypedDict, total=False):
 class Waiters:
     """Limits the waiting lookups of one client. Otherwise they could leave no connection to store their value."""
 
-    def __init__(self) -> None:
-        self._places = asyncio.Semaphore(WAITING_MAX)
-        self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+    def __init__(self, driver: Driver) -> None:
+        self._driver, self._places = driver, Places(driver, WAITING_MAX)
+        self._locks = WeakValueDictionary[str, Places]()
 
-    @asynccontextmanager
-    async def turn(self, path: str, key: str, deadline: float) -> AsyncIterator[None]:
-        """Each key takes at most one place, so that a popular key does not delay the others.
-
-        At the deadline, the caller continues without a place. Its lookup then does not wait.
-        """
-        async with AsyncExitStack() as taken:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(deadline - monotonic()):
-                    await taken.enter_async_context(self._locks.setdefault((path, key), asyncio.Lock()))
-                    await taken.enter_async_context(self._places)
-            yield
+    async def run(self, key: str, look_up: Work[Any], deadline: float) -> Any:
+        """Each key takes at most one place, so that a popular key does not delay the others."""
+        lock = self._locks.setdefault(key, Places(self._driver, 1))
+        answer = await lock.run(lambda: self._places.run(look_up, deadline - monotonic()), deadline - monotonic())
+        # At the deadline, a lookup needs no place, because it does not wait.
+        return answer or await look_up()
 
 
+@checked
 class AsyncCache:
-    """The entries of one tool. `AsyncClient.cache` returns one. A `ttl` is in seconds, and the node has a default."""
+    """The entries of one tool. `client.cache` returns one. A `ttl` is in seconds, and the node has a default."""
 
-    def __init__(self, nodes: Nodes, session: Session, writes: Writes, waiters: Waiters, tool: str) -> None:
-        self._nodes, self._session, self._writes, self._waiters = nodes, session, writes, waiters
+    def __init__(self, writes: Writes, waiters: Waiters, tool: str) -> None:
+        self._nodes, self._writes, self._waiters = writes.nodes, writes, waiters
         self._path = f"/v1/cache/{segment(tool)}"
 
     async def get(self, key: str) -> Hit | None:
@@ -102,26 +101,38 @@ class AsyncCache:
         The value must be JSON. If the request to store it fails, the client logs a warning and returns the value.
         """
         entry, deadline = _entry(key, ttl, tags, replicate), monotonic() + wait
-        answer = await self._look_up(key, wait=0)
-        while answer["state"] == "busy" and monotonic() < deadline:
-            async with self._waiters.turn(self._path, key, deadline):
-                answer = await self._wait_for(key, deadline)
-        if answer["state"] == "hit":
-            return cast(T, answer["value"])
-        if answer["state"] != "fill":
-            return await compute()
-        lease = {"key": key, "lease": answer["lease"]}
-        async with self._nodes.holders.hold():
-            renewing, store = self._renewer(lease), None
-            try:
-                value = await compute()
-                store = Request.of("PUT", f"{self._path}/entry", {**entry, **lease, "value": value})
-                return value
-            finally:
-                renewing.stop()
-                await self._nodes.holders.finish(lambda: self._end_lease(lease, store))
+        nodes, due, store = self._nodes, 0.0, None
 
-    def invalidate(self, key: str | None = None, *, tag: str | None = None) -> asyncio.Future[int]:
+        async def look_up() -> Any:
+            nonlocal due
+            answer = await self._look_up(key, wait=0)
+            while answer["state"] == "busy" and monotonic() < deadline:
+                answer = await self._waiters.run(self._path + key, partial(self._wait_for, key, deadline), deadline)
+            due = monotonic() + LEASE / 3
+            return answer
+
+        async def keep(answer: Any, holding: Holding[Any]) -> None:
+            nonlocal due
+            if answer["state"] == "fill":
+                lease = {"key": key, "lease": answer["lease"]}
+                holding.ready.set()
+                with nodes.driver.until(holding.left):
+                    while not await nodes.driver.wait(nodes.closed, seconds=due - monotonic()):
+                        await self._try(Request.of("PUT", f"{self._path}/lease", lease))
+                        due = monotonic() + LEASE / 3
+                await self._end_lease(lease, store)
+
+        async def use(answer: Any) -> T:
+            nonlocal store
+            value = answer["value"] if answer["state"] == "hit" else await nodes.driver.result_of(compute())
+            if answer["state"] == "fill":
+                store = Request.of("PUT", f"{self._path}/entry", {**entry, "lease": answer["lease"], "value": value})
+            return cast(T, value)
+
+        # The cleanup of a handler may use the cache while the client is closing.
+        return await Holding(nodes, look_up, keep, nodes.closed if nodes.closing else nodes.closing).run(use, wait)
+
+    def invalidate(self, key: str | None = None, *, tag: str | None = None) -> Future[int]:
         """Invalidates one key, or the entries with a tag, on all nodes.
 
         The request is queued behind your earlier writes. Its result counts the entries that the current node removed.
@@ -130,11 +141,11 @@ class AsyncCache:
             raise TypeError("`invalidate` needs either a key or a tag. For the whole tool, call `invalidate_all`")
         return self._invalidate({"tag": tag} if key is None else {"key": key})
 
-    def invalidate_all(self) -> asyncio.Future[int]:
+    def invalidate_all(self) -> Future[int]:
         """Like `invalidate`, for all entries of the tool."""
         return self._invalidate({})
 
-    def _invalidate(self, selection: dict[str, Any]) -> asyncio.Future[int]:
+    def _invalidate(self, selection: dict[str, Any]) -> Future[int]:
         return self._writes.add(Request.of("DELETE", self._path, selection), lambda body: int(body["removed"]))
 
     async def _wait_for(self, key: str, deadline: float) -> Any:
@@ -147,7 +158,7 @@ class AsyncCache:
                 raise
             answer = {"state": "busy"}
         if answer["state"] == "busy":
-            await asyncio.sleep(min(random.uniform(*PAUSE), until - monotonic()))
+            await self._nodes.driver.wait(seconds=min(random.uniform(*PAUSE), until - monotonic()))
         return answer
 
     async def _look_up(self, key: str, wait: float) -> Any:
@@ -157,22 +168,9 @@ class AsyncCache:
             if answer and answer["state"] == "fill":
                 await self._end_lease({"key": key, "lease": answer["lease"]}, None)
 
-        request = Request.of("POST", f"{self._path}/lookup", lookup)._replace(undo=undo)
+        request = Request.of("POST", f"{self._path}/lookup", lookup, undo=undo)
         # Only this node knows the running computation. Another node would start a second one.
-        return (await self._nodes.ask(request, self._session, stays_if_crowded=wait > 0)).body
-
-    def _renewer(self, lease: dict[str, str]) -> Restarting:
-        # `due` is outside of `renew`, so it survives when `Restarting` calls `renew` again.
-        due = monotonic() + LEASE / 3
-
-        async def renew() -> None:
-            nonlocal due
-            while not self._nodes.is_closed:
-                await asyncio.sleep(due - monotonic())
-                await self._try(Request.of("PUT", f"{self._path}/lease", lease))
-                due = monotonic() + LEASE / 3
-
-        return Restarting(renew)
+        return (await self._nodes.ask(request, stays_if_crowded=wait > 0)).body
 
     async def _end_lease(self, lease: dict[str, str], store: Request | None) -> None:
         if store and await self._try(store):
@@ -195,10 +193,8 @@ class AsyncCache:
         return True
 
     async def _ask(self, request: Request) -> Any:
-        return (await self._nodes.ask(request, self._session)).body
+        return (await self._nodes.ask(request)).body
 
 
 def _entry(key: str, ttl: float | None, tags: Sequence[str], replicate: bool) -> dict[str, Any]:
-    if isinstance(tags, str):
-        raise TypeError(f"`tags` is a list: write tags=[{tags!r}]")
     return {"key": key, "ttl_ms": None if ttl is None else round(ttl * 1000), "tags": [*tags], "replicate": replicate}

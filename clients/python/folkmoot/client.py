@@ -1,43 +1,55 @@
 """The client: documents, subscriptions, queues, messages, and all other requests."""
 
+import os
+import random
 from asyncio import Future
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from math import inf
 from typing import Any, Self, TypedDict, Unpack
-from weakref import WeakSet
 
 from . import leases
+from .arguments import checked
 from .backlog import Priority
 from .batches import Part, request_of
 from .cache import AsyncCache, Waiters
 from .documents import Document, Neighbour, Receipt, path_of
-from .errors import Refused
+from .drivers import BLOCKING, AsyncioDriver
+from .errors import Refused, TimedOut
 from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
 from .locks import AsyncLock, LockOptions
 from .messages import AsyncInbox, Sent
-from .nodes import Nodes
+from .nodes import RELEASE_MAX, Nodes
 from .request import Request, encode, segment
-from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge, check_coverage, given, packed, pages
-from .retry import Backoff, Session, log
-from .shutdown import RELEASE_MAX
+from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge, Object, check_coverage, given, packed, pages
+from .retry import Backoff
+from .session import Session, log
 from .subscription import Change, changes, events
 from .target import Target
 from .tasks import AsyncQueue
 from .writes import Writes
 
+# `update` gives up after this many attempts.
+UPDATES_MAX = 100
+
 
 class Options(TypedDict, total=False):
+    """The further arguments of `connect`."""
+
     queue_max: int
     failover_wait: float
-    timeout: float
+    timeout: float | None
+    write_wait: float | None
     backoff: Backoff
 
 
+@checked
 class AsyncClient:
-    """A client of one cluster. It connects when it needs to. Use it with `async with`.
+    """A client of one cluster. Its attributes `tasks`, `workers`, `vms`, `conflicts`, `history` and `knowledge` have
+    further methods.
 
-    Each write method adds the write to a queue at once, or raises `QueueFull`. Await its result to learn that a
-    node has saved the write. If you stop waiting, the write stays in the queue. Writes of a higher `priority` are sent
-    first, but the writes of one document keep their order. Waiting writes of documents travel in one request.
+    A write returns when a node has saved it. With asyncio, it is queued at once, or raises `QueueFull`, and you await
+    its result. If you stop waiting, the write stays in the queue. Writes of a higher `priority` are sent first, but
+    the writes of one document keep their order. With `durability="replicas:2"`, a write waits for a second node.
 
     Args:
         nodes: A client string, a URL, `unix:PATH`, or a list of URLs. The default is `FOLKMOOT_API`,
@@ -46,37 +58,45 @@ class AsyncClient:
         ca_file: A file with the output of `folkmoot keys ca`. The default is `FOLKMOOT_CA_FILE`, or the system's CAs.
         queue_max: The number of writes that can wait for a node.
         failover_wait: The seconds to wait for the only node that has the latest write, while other nodes answer.
-        timeout: The seconds to wait for one answer. The default is longer than the timeouts of a node.
+        timeout: The seconds to wait for one answer. The default of 45 is longer than the timeouts of a node.
+        write_wait: The seconds after which a blocking write or `flush` fails. The default is the `timeout` that you
+            have passed, or else no limit. With asyncio, use `asyncio.timeout`.
     """
 
+    _BLOCKS = False
+
+    @checked
     def __init__(
         self,
         nodes: str | Sequence[str] | Target | None = None,
         *,
         token: str | None = None,
-        ca_file: str | None = None,
+        ca_file: str | os.PathLike[str] | None = None,
         queue_max: int = 100_000,
         failover_wait: float = 5,
-        timeout: float = 45,
+        timeout: float | None = None,
+        write_wait: float | None = None,
         backoff: Backoff = Backoff(),
     ) -> None:
-        self._nodes = Nodes(nodes if isinstance(nodes, Target) else Target.of(nodes, token, ca_file), backoff, timeout)
-        self._session, self._failover_wait = Session(failover_wait), failover_wait
-        self._writes = Writes(self._nodes, self._session, queue_max, failover_wait)
-        self._waiters = Waiters()
-        self._on_close = WeakSet[Callable[[], object]]()
-        self.conflicts = AsyncConflicts(self.request)
-        self.history = AsyncHistory(self.request)
-        self.knowledge = AsyncKnowledge(self.request, self._writes)
-        self.tasks = AsyncTasks(self._nodes, self.request, self._writes)
-        self.workers = AsyncWorkers(self._nodes, self.request, self._writes)
-        self.vms = AsyncVms(self._nodes, self.request, self._writes)
+        target = nodes if isinstance(nodes, Target) else Target.of(nodes, token, ca_file)
+        driver = BLOCKING if self._BLOCKS else AsyncioDriver()
+        self._nodes = Nodes(driver, target, backoff, timeout or 45, Session(failover_wait))
+        wait = (timeout or inf) if write_wait is None else write_wait
+        self._writes = writes = Writes(self._nodes, queue_max, wait if self._BLOCKS else inf)
+        self._waiters, self.knowledge = Waiters(driver), AsyncKnowledge(writes)
+        self.conflicts, self.history = AsyncConflicts(writes), AsyncHistory(writes)
+        self.tasks, self.workers, self.vms = AsyncTasks(writes), AsyncWorkers(writes), AsyncVms(writes)
 
-    async def get(self, name: str, *, at: str | None = None) -> Document | None:
-        """Reads the document `collection/id`. Returns None if it does not exist. `at` is a past time, as in `-2h`."""
-        request = Request.of("GET", path_of(name), params=None if at is None else {"at": at})
+    async def get(self, name: str, *, at: str | None = None, consistency: str | None = None) -> Document | None:
+        """Returns the `Document` with the name `collection/id`, or None. Its values are in its attribute `fields`.
+
+        `at` is a past time, as in `-2h`. With `consistency="quorum"`, the quorum fields have their latest values.
+        """
+        request = Request("GET", path_of(name))
+        if at is not None or consistency is not None:
+            request = Request.of("GET", request.path, params={"at": at, "consistency": consistency})
         try:
-            answer = await self._nodes.ask(request, self._session)
+            answer = await self._nodes.ask(request)
         except Refused as error:
             if error.code == "not-found":
                 return None
@@ -89,7 +109,7 @@ class AsyncClient:
     ) -> AsyncGenerator[Document, None]:
         """Reads the documents that match a filter, such as `host == "ash"`, page by page."""
         params = {"where": where, "prefix": prefix, "sort": sort}
-        async for item in pages(self.request, f"/v1/docs/{segment(collection)}", params):
+        async for item in pages(self._nodes.call, f"/v1/docs/{segment(collection)}", params):
             yield Document.of({**item, "collection": collection})
 
     async def nearest(
@@ -110,10 +130,45 @@ class AsyncClient:
         """
         query = {"field": field, "limit": limit, "prefix": prefix, "where": where, "select": select}
         query |= given(vector=packed(vector), text=text)
-        found = await self.request("POST", f"/v1/nearest/{segment(collection)}", query)
+        found = await self._nodes.call("POST", f"/v1/nearest/{segment(collection)}", query)
         if "warning" in found:
             log.warning("%s", found["warning"])
         return [Neighbour(item["score"], Document.of({**item, "collection": collection})) for item in found["items"]]
+
+    def create(
+        self, name: str, fields: Mapping[str, Any], *, durability: str | None = None, priority: Priority = "normal"
+    ) -> Future[Receipt]:
+        """Creates a document. Raises `Refused` with the code `precondition-failed` if the node has it already."""
+        request = Request.of("PUT", path_of(name), dict(fields), {"durability": durability}, {"if-none-match": "*"})
+        return self._writes.add(request, Receipt.of, priority)
+
+    async def update(
+        self, name: str, change: Callable[[Any], Any], *, durability: str | None = None, priority: Priority = "normal"
+    ) -> Object:
+        """Reads a document, lets `change` edit its fields or return new ones, and writes only the differences.
+
+        Returns the new fields. If the document has changed at the node meanwhile, it starts again, so `change` can run
+        several times. Raises `Refused` with the code `not-found` if the document does not exist.
+        """
+        await self.flush()
+        attempts = 0
+        while True:
+            read = await self._nodes.ask(Request.of("GET", path_of(name)))
+            before, parts = encode(fields := read.body["fields"]), _dicts_in(fields)
+            new = await self._nodes.driver.result_of(change(fields))
+            # A lambda that calls `setdefault` or `pop` returns a part of the document.
+            if isinstance(new, dict) and new and not any(new is it for it in parts + _dicts_in(fields)):
+                if encode(fields) != before:
+                    raise TypeError("`change` has edited its argument, and returned other fields: do only one of these")
+                fields = new
+            try:
+                etag = read.headers.get("etag") or read.body["etag"]
+                await self.put(name, fields, diff=True, if_match=etag, durability=durability, priority=priority)
+                return dict(fields)
+            except Refused as error:
+                if error.code != "precondition-failed" or (attempts := attempts + 1) == UPDATES_MAX:
+                    raise
+            await self._nodes.driver.wait(seconds=random.uniform(0, min(2**attempts, 200)) / 1000)
 
     def put(
         self,
@@ -125,9 +180,12 @@ class AsyncClient:
         durability: str | None = None,
         priority: Priority = "normal",
     ) -> Future[Receipt]:
-        """Creates or replaces a document. With `diff`, it writes only the values that differ from those of the node."""
-        params = {"durability": durability, "diff": diff or None}
-        return self._change("PUT", name, dict(fields), "json", if_match, priority, **params)
+        """Writes every field of a document, and removes the others. To change some fields, use `update` or `patch`.
+
+        With `diff`, it writes only the values that differ from those of the node. `if_match` is an `etag`.
+        """
+        params = {} if durability is None and not diff else given(durability=durability, diff=diff or None)
+        return self._change("PUT", name, dict(fields), "json", if_match, priority, params)
 
     def patch(
         self,
@@ -138,17 +196,25 @@ class AsyncClient:
         diff: bool = False,
         if_match: str | None = None,
         durability: str | None = None,
+        token: int | None = None,
         priority: Priority = "normal",
     ) -> Future[Receipt]:
-        """Changes some fields, as in `{"owner": "ada"}`. A list has operations, as in `[{"field": "n", "incr": 1}]`."""
-        media = "merge-patch+json" if isinstance(patch, Mapping) else "vnd.folkmoot.ops+json"
-        params = {"durability": durability, "upsert": upsert or None, "diff": diff or None}
-        return self._change("PATCH", name, patch, media, if_match, priority, **params)
+        """Changes some fields, as in `{"owner": "ada"}`. A list has operations, as in `[{"field": "n", "incr": 1}]`.
+
+        A list can also be a JSON Patch. If its `test` fails, the code of `Refused` is `patch-conflict`. Quorum fields
+        need `durability="quorum"`, which makes that a compare-and-set in the whole cluster. `token` is a fencing token.
+        """
+        media = "merge-patch+json"
+        if not isinstance(patch, Mapping):
+            media = "json-patch+json" if any("op" in it for it in patch) else "vnd.folkmoot.ops+json"
+        params = given(durability=durability, upsert=upsert or None, diff=diff or None, token=token)
+        return self._change("PATCH", name, patch, media, if_match, priority, params)
 
     def delete(
         self, name: str, *, if_match: str | None = None, durability: str | None = None, priority: Priority = "normal"
     ) -> Future[Receipt]:
-        return self._change("DELETE", name, None, "json", if_match, priority, durability=durability)
+        """Deletes a document. Raises `Refused` with the code `not-found` if it does not exist."""
+        return self._change("DELETE", name, None, "json", if_match, priority, given(durability=durability))
 
     def batch(
         self, writes: Sequence[Mapping[str, Any]], *, durability: str | None = None, priority: Priority = "normal"
@@ -165,16 +231,19 @@ class AsyncClient:
 
     def events(self, options: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
         """Yields the raw events of any subscription, such as `{"kind": "conflicts"}`. You must handle `gap`."""
-        return events(self._nodes, Session(self._failover_wait, self._session.clock), options)
+        return events(self._nodes, Session(self._nodes.session.failover_wait, self._nodes.session.clock), options)
 
     def queue(self, name: str) -> AsyncQueue:
-        return AsyncQueue(self._nodes, self._writes, name)
+        """A queue of tasks. It exists as soon as you use it."""
+        return AsyncQueue(self._writes, name)
 
     def lock(self, name: str, **options: Unpack[LockOptions]) -> AsyncLock:
-        return AsyncLock(self._nodes, name, options)
+        """A lock of the cluster. Hold it with `with`, or with its method `run`."""
+        return AsyncLock(self._writes, name, options)
 
     def cache(self, tool: str) -> AsyncCache:
-        return AsyncCache(self._nodes, self._session, self._writes, self._waiters, tool)
+        """The cached results of one tool."""
+        return AsyncCache(self._writes, self._waiters, tool)
 
     def send(
         self,
@@ -188,10 +257,6 @@ class AsyncClient:
         task: str | None = None,
     ) -> Future[Sent]:
         """Sends a message to a name, to `group:NAME`, or to `all`. It expires after `ttl` seconds, or after 7 days."""
-        if not isinstance(to, str):
-            raise TypeError("`to` is one name, `group:NAME`, or `all`: send one message to each receiver")
-        if not isinstance(ttl, int | float | None):
-            raise TypeError("`ttl` is a number of seconds: write ttl=600 for ten minutes")
         message = {"to": to, "body": body, "from": from_, "priority": priority, "id": id, "task": task}
         message["ttl_ms"] = None if ttl is None else round(ttl * 1000)
         return self._writes.add(Request.of("POST", "/v1/messages", message), Sent.of, priority)
@@ -210,7 +275,7 @@ class AsyncClient:
         headers: Mapping[str, str] | None = None,
     ) -> Any:
         """Sends any request of the HTTP API now, and returns the answer. It is applied at most once."""
-        return (await self._nodes.ask(Request.of(method, path, body, params, headers), self._session)).body
+        return (await self._nodes.ask(Request.of(method, path, body, params, headers, is_raw=True))).body
 
     def write(
         self,
@@ -223,7 +288,7 @@ class AsyncClient:
         priority: Priority = "normal",
     ) -> Future[Any]:
         """Queues any request that takes an idempotency key."""
-        return self._writes.add(Request.of(method, path, body, params, headers), lambda answer: answer, priority)
+        return self._writes.add(Request.of(method, path, body, params, headers, is_raw=True), lambda it: it, priority)
 
     @property
     def queued(self) -> int:
@@ -232,47 +297,56 @@ class AsyncClient:
 
     async def flush(self) -> None:
         """Waits until each write that is queued now has its result."""
-        await self._writes.flush()
+        if not await self._writes.flush(self._writes.wait):
+            raise TimedOut(f"{self.queued} writes still wait for a node after {self._writes.wait} s")
 
     async def close(self) -> None:
         """Closes the client. Queued writes fail. Workers give their tasks back, and locks are released.
 
         It waits up to 5 s for the running handlers. If they take longer, the client stays open until they have ended.
         """
-        # A handler would wait for itself.
-        await self._nodes.holders.stop(0 if leases.current.get() else RELEASE_MAX)
-        await self._nodes.holders.close_after_last(self._close)
+        await self._stop(min(RELEASE_MAX, self._nodes.timeout), flushes=False)
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
         """Cancels the running handlers, and waits for their cleanup for at most `timeout`."""
+        await self._stop(self._nodes.timeout, flushes=error is None)
+
+    async def _stop(self, seconds: float, flushes: bool) -> None:
+        async def close_after_last() -> None:
+            await self._nodes.settle(inf, only_undoing=False)
+            await self._close()
+
         try:
-            await self._nodes.holders.stop(self._nodes.timeout)
-            if error is None:
+            self._nodes.closing.set()
+            # A handler would wait for itself.
+            is_handler = any(it.nodes is self._nodes for it in leases.current.get())
+            await self._nodes.settle(0 if is_handler else seconds, only_undoing=False)
+            if flushes:
                 await self.flush()
         finally:
-            await self._nodes.holders.close_after_last(self._close)
+            if await self._nodes.settle(0, only_undoing=False):
+                await self._close()
+            else:
+                self._nodes.driver.spawn(close_after_last, is_lasting=True)
 
     async def _close(self) -> None:
-        """Closes the client now. Running handlers lose their leases."""
-        await self._nodes.holders.stop(0)
-        while self._on_close:
-            self._on_close.pop()()
-        await self._writes.close()
-        await self._nodes.close()
+        self._nodes.close()
+        await self._writes.flush(RELEASE_MAX)
 
     def _add_batch(self, part: Part, priority: Priority = "normal") -> Future[Receipt]:
         return self._writes.add(request_of([part]), Receipt.of, priority, lambda: part)
 
     def _change(
-        self, method: str, name: str, body: Any, media: str, if_match: str | None, priority: Priority, **params: Any
+        self, method: str, name: str, body: Any, media: str, if_match: str | None, priority: Priority, params: Object
     ) -> Future[Receipt]:
-        headers = {} if body is None or media == "json" else {"content-type": f"application/{media}"}
-        if if_match is not None:
-            headers["if-match"] = if_match
-        request = Request.of(method, path_of(name), body, params, headers)
+        headers = {} if body is None else {"content-type": "application/" + media}
+        if params or if_match is not None:
+            request = Request.of(method, path_of(name), body, params, headers | given(**{"if-match": if_match}))
+        else:
+            request = Request(method, path_of(name), b"" if body is None else encode(body), headers)
 
         def part() -> Part:
             collection, _, id = name.partition("/")
@@ -282,7 +356,13 @@ class AsyncClient:
             if request.body:
                 # The caller may have changed `body` meanwhile.
                 text = b'%b,"%b":%b}' % (text[:-1], b"ops" if "ops" in media else b"fields", request.body)
-            return Part([name], text, params["durability"])
+            return Part([name], text, params.get("durability"))
 
         # A conditional write often fails, and the others would then have to travel again.
-        return self._writes.add(request, Receipt.of, priority, part if if_match is None else None)
+        is_alone = if_match is not None or media == "json-patch+json" or "token" in params
+        return self._writes.add(request, Receipt.of, priority, None if is_alone else part)
+
+
+def _dicts_in(value: Any) -> list[Any]:
+    inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    return [value] * isinstance(value, dict) + [found for it in inner for found in _dicts_in(it)]

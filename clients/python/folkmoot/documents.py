@@ -2,16 +2,21 @@
 
 import base64
 import math
+import re
 import struct
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from .request import segment
 
+_is_plain = re.compile(r"[\w-]+/[\w/-]+", re.ASCII).fullmatch
+
 
 @dataclass(frozen=True)
 class Document:
+    """A document, as one node has it. Its values are in `fields`."""
+
     collection: str
     id: str
     fields: dict[str, Any]
@@ -19,18 +24,24 @@ class Document:
     """The concurrent values of each field that has a conflict."""
     etag: str | None = None
     """Pass it as `if_match`, to write only if the document has not changed."""
+    stale: list[str] = field(default_factory=list)
+    """The quorum fields that may have newer values."""
 
     @property
     def name(self) -> str:
+        """`collection/id`."""
         return f"{self.collection}/{self.id}"
 
     @staticmethod
     def of(body: dict[str, Any], etag: str | None = None) -> "Document":
-        return Document(body["collection"], body["id"], body["fields"], body["siblings"], etag or body.get("etag"))
+        etag = etag or body.get("etag")
+        return Document(body["collection"], body["id"], body["fields"], body["siblings"], etag, body.get("stale", []))
 
 
 @dataclass(frozen=True)
 class Neighbour:
+    """A result of `nearest`."""
+
     score: float
     """The cosine similarity, from -1 to 1."""
     document: Document
@@ -38,6 +49,8 @@ class Neighbour:
 
 @dataclass(frozen=True)
 class Receipt:
+    """A node has saved a write."""
+
     dot: str | None
     """The id of the write. It may be None if nothing had to change. Writes that travelled together share one."""
     clock: str
@@ -57,7 +70,9 @@ def pack(vector: Iterable[float]) -> str:
 
 
 def path_of(name: str) -> str:
+    if _is_plain(name):
+        return "/v1/docs/" + name
     collection, _, id = name.partition("/")
-    if not collection or not id:
+    if not collection or not id or {".", ".."} & set(name.split("/")):
         raise ValueError(f"the name of a document is `collection/id`, such as `vms/vm-1`, and not {name!r}")
     return f"/v1/docs/{segment(collection)}/{segment(id, '/')}"

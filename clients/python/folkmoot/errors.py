@@ -60,6 +60,10 @@ class TaskFailed(FolkmootError):
         return f"the task {self.task['id']} {how}"
 
 
+class TimedOut(FolkmootError, TimeoutError):
+    """The caller's time is up. The task or the queued writes go on."""
+
+
 class WrongHandler(TypeError):
     """A plain function in place of `async def`, or the reverse. `results` has the result of a function that ran."""
 

@@ -1,30 +1,27 @@
 """Tasks, workers and VMs. The results are the objects of the HTTP API, which `/openapi.json` describes."""
 
-import asyncio
-import math
 import socket
 from asyncio import Future
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import suppress
+from math import inf
+from time import monotonic
 from typing import Any, Unpack
 
-from .errors import FolkmootError, TaskFailed, is_temporary
+from .arguments import checked
+from .errors import FolkmootError, Refused, TaskFailed, TimedOut, is_temporary
 from .leases import Lease
 from .locks import AsyncLock, LockOptions
-from .nodes import Nodes
 from .request import Request, segment
-from .resources import Ask, Object, given, pages
+from .resources import Object, Part, given, pages
+from .results import Results
+from .session import log
 from .writes import Writes
 
-# The first and the longest pause between two looks at a task, in seconds.
-LOOK_FIRST, LOOK_MAX = 0.005, 0.25
 
-
-class _Resource:
+@checked
+class _Resource(Part):
     _PATH: str
-
-    def __init__(self, nodes: Nodes, ask: Ask, writes: Writes) -> None:
-        self._nodes, self._ask, self._writes = nodes, ask, writes
 
     async def get(self, id: str) -> Object:
         """Raises `Refused` with the code `not-found` if it does not exist."""
@@ -41,36 +38,45 @@ class _Resource:
         return self._writes.add(Request.of(method, f"{self._PATH}/{segment(id)}{action}", body), dict)
 
 
+@checked
 class AsyncTasks(_Resource):
     """The tasks of all queues."""
 
     _PATH = "/v1/tasks"
 
+    def __init__(self, writes: Writes) -> None:
+        super().__init__(writes)
+        self._results = Results(writes.nodes)
+
     async def result(self, id: str, *, wait: float | None = None) -> Any:
         """Waits until the task is done, also through an outage, and returns its result.
 
-        Raises `TaskFailed` if it has failed for good or is cancelled, and `TimeoutError` after `wait` seconds.
+        Raises `TaskFailed` if it has failed for good or is cancelled, and `TimedOut` after `wait` seconds. It also
+        waits for an unknown id, because the task may be on its way to the node.
         """
-        retry, pause = self._nodes.retry(), LOOK_FIRST
-        deadline = asyncio.get_running_loop().time() + (math.inf if wait is None else wait)
+        deadline = monotonic() + (inf if wait is None else wait)
         while True:
-            left = deadline - asyncio.get_running_loop().time()
-            try:
-                task = await self.get(id)
-            except FolkmootError as error:
-                if not is_temporary(error) or self._nodes.is_closed:
-                    raise
-                if left <= 0:
-                    raise TimeoutError(f"no node has shown the task {id} within {wait} s: {error}") from error
-                await retry.after(error, left)
-                continue
+            left = deadline - monotonic()
+            task = (left > 0 and await self._results.wait(id, left)) or await self._look(id)
+            if task.get("writes_may_be_missing"):
+                log.warning("writes of the task %s may be missing at this node", id)
             if task["state"] == "done":
                 return task["result"]
             if task["state"] in ("failed", "cancelled"):
-                raise TaskFailed(task)
-            if left <= 0:
-                raise TimeoutError(f"the task {id} is still {task['state']} after {wait} s")
-            await asyncio.sleep(min(pause := min(pause * 1.5, LOOK_MAX), left))
+                raise TaskFailed(dict(task))
+            if monotonic() >= deadline:
+                raise TimedOut(f"after {wait} s, the task {id} is still {task['state']}")
+
+    async def _look(self, id: str) -> Any:
+        nodes = self._writes.nodes
+        task = nodes.driver.spawn(lambda: self._ask("GET", f"{self._PATH}/{segment(id)}"))
+        if not await nodes.within(0, task):
+            return {"state": "unknown, because no node answers"}
+        if isinstance(task.error, Refused) and task.error.code == "not-found":
+            return {"state": "unknown to the node: the id may be wrong, or the task may have expired"}
+        if isinstance(task.error, FolkmootError) and is_temporary(task.error) and not nodes.closed:
+            return {"state": f"unknown: {task.error}"}
+        return task.result()
 
     async def cancel(self, id: str) -> Object:
         """Cancels a pending task at once. A worker that has the task learns of it at its next renewal."""
@@ -81,6 +87,7 @@ class AsyncTasks(_Resource):
         return await self._call("POST", id, "/retry")
 
 
+@checked
 class AsyncWorkers(_Resource):
     """The workers of the cluster. docs/fleet/workers.md says what each call means."""
 
@@ -105,6 +112,7 @@ class AsyncWorkers(_Resource):
         return self._write("PATCH", id, body=given(capacity=capacity, labels=labels))
 
     async def heartbeat(self, id: str, *, running_tasks: Sequence[str] | None = None) -> Object:
+        """Tells the cluster that the worker is alive."""
         return await self._call("POST", id, "/heartbeat", given(running_tasks=running_tasks))
 
     async def publish(self, id: str, metrics: Mapping[str, float | None]) -> Object:
@@ -116,9 +124,11 @@ class AsyncWorkers(_Resource):
         return self._write("POST", id, "/drain")
 
     def undrain(self, id: str) -> Future[Object]:
+        """The worker gets new work again."""
         return self._write("DELETE", id, "/drain")
 
     def leave(self, id: str) -> Future[Object]:
+        """Records that the worker has left."""
         return self._write("DELETE", id)
 
     async def work(self, id: str) -> Object:
@@ -130,6 +140,7 @@ class AsyncWorkers(_Resource):
         return dict(await self._ask("POST", "/v1/assign", {"needs": dict(needs), **options}))
 
 
+@checked
 class AsyncVms(_Resource):
     """The VMs of the cluster. docs/fleet/vms.md says what each call means."""
 
@@ -144,7 +155,7 @@ class AsyncVms(_Resource):
 
         The lock counts as lost if somebody stops or migrates the VM. It stays held until your cleanup has ended.
         """
-        return _VmLock(self._nodes, id, options)
+        return _VmLock(self._writes, id, options)
 
     async def stop(self, id: str) -> Object:
         """Orders the worker to stop the VM, and lets no worker run it. Does not wait."""
@@ -163,6 +174,7 @@ class AsyncVms(_Resource):
         return self._write("POST", id, "/disks", {"disk": disk, "size_mb": size_mb})
 
     def snapshot(self, id: str, name: str, *, hidden: bool = False) -> Future[Object]:
+        """Records a snapshot of the VM."""
         return self._write("POST", id, "/snapshots", {"name": name, "hidden": hidden})
 
 
@@ -174,9 +186,9 @@ class _VmLock(AsyncLock):
     def _body(self, holder: str | None) -> Object:
         return {"worker": holder or socket.gethostname()}
 
-    def _lease(self, body: Object, token: int, asked: float = 0) -> Lease:
+    def _lease(self, body: Object, grant: Any, asked: float = 0) -> Lease:
         # A VM always starts with a renewal, which also tells whether it must stay stopped.
-        lease = _VmLease(self._nodes, self._path, token, body["lease_ms"] / 1000, self._lost)
+        lease = _VmLease(self._writes, self._path, grant, body["lease_ms"] / 1000, self._lost, -inf)
         # Without `supervisor`, the release would count as the word of a person, and free a VM with manual failover.
         lease.members = {"worker": body["worker"], "supervisor": True}
         return lease
@@ -186,11 +198,14 @@ class _VmLock(AsyncLock):
 
 
 class _VmLease(Lease):
+    # A VM brings no writes, and a node would wait for a clock.
+    clock = None
+
     async def renew(self) -> bool:
         await super().renew()
         body = {"worker": self.members["worker"], "host": socket.gethostname()}
-        beat = Request.of("POST", f"{self._path[:-4]}/heartbeat", body)
+        beat = Request.of("POST", f"{self.path[:-4]}/heartbeat", body)
         with suppress(FolkmootError):
-            vm = await self._nodes.insist(beat, self.length / 10, self.length / 10)
+            vm = await self.nodes.insist(beat, self.length / 10, self.length / 10)
             return bool(vm["keep_stopped"] or vm["migration"])
         return False

@@ -1,35 +1,33 @@
 """Keeps the lease of a lock or task while its handler runs."""
 
-import asyncio
 import contextvars
-import inspect
-import math
+import os
 import sys
-import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from math import inf
+from typing import Any, Generic, TypeVar
 
-from .errors import FolkmootError, LeaseEnded, WrongHandler
-from .nodes import Nodes
+from .drivers import BLOCKING, Flag, Work, watching
+from .errors import FolkmootError, LeaseEnded, Unavailable
+from .nodes import DECISION_TIME, RELEASE_MAX, WITHDRAWAL_WAIT, Nodes
 from .request import Request
-from .shutdown import RELEASE_MAX, Restarting
+from .session import EMPTY, INCOMPLETE, log, merge
+from .writes import Writes
 
 # The client renews the lease when this share of it has passed.
 RENEW = 1 / 3
 # The handler must stop when this share of the lease has passed. It can clean up in the remaining time.
 STOP = 4 / 5
-# The time limit of one decision, in seconds. A node waits 5 s for the voters, and then answers with an error.
-DECISION_TIME = 6.0
 # Timers stop while the host is suspended. So a lease reads the clock at least this often, in seconds.
 LOOK = 0.1
 
+G = TypeVar("G")
 T = TypeVar("T")
-Check = Callable[[], None]
 
-# `asyncio.to_thread` copies this variable to its thread.
-current = contextvars.ContextVar[Check | None]("folkmoot_lease", default=None)
+# The leases of the running handlers, the innermost last. `asyncio.to_thread` copies this variable to its thread.
+current = contextvars.ContextVar[tuple["Lease", ...]]("folkmoot_leases", default=())
 
 
 def check_lease() -> None:
@@ -37,186 +35,181 @@ def check_lease() -> None:
 
     Python cannot cancel a thread. So call this before each step of blocking work. It does not block.
     """
-    if (check := current.get()) is None:
+    if not (leases := current.get()):
         raise RuntimeError("call `check_lease` in the handler of a lock or task, or in its `asyncio.to_thread`")
-    check()
+    leases[-1].check()
 
 
-@contextmanager
-def checked_by(check: Check | None) -> Iterator[None]:
-    """Lets `check_lease` work in a block that runs outside of the handler's task."""
-    outer = current.get()
-    current.set(check)
-    try:
-        yield
-    finally:
-        current.set(outer)
+class Holding(Generic[G]):
+    """Gets a grant and keeps it in the background, so that no cancel or Ctrl-C of the caller can lose it.
+
+    `keep` sets `ready`, and releases the grant once the caller has `left`. `stop` ends the wait for a grant.
+    """
+
+    def __init__(
+        self, nodes: Nodes, acquire: Work[G], keep: Callable[[G, "Holding[G]"], Awaitable[None]] | None, stop: Flag[Any]
+    ) -> None:
+        self._nodes, self._acquire, self._keep, self._stop, self._pid = nodes, acquire, keep, stop, os.getpid()
+        self.grant, self.ready, self.left, self._job = Flag[G](), Flag[None](), Flag[None](), Flag[None]()
+
+    async def run(self, use: Callable[[G], Awaitable[T]], wait: float = inf) -> T:
+        try:
+            result = await use(await self.enter(wait))
+            await self.leave()
+            return result
+        except BaseException:
+            await self.leave(2 * RELEASE_MAX)
+            raise
+
+    async def enter(self, wait: float) -> G:
+        self._job = self._nodes.hold(self._serve)
+        if not await self._nodes.within(wait, self.ready, self._job):
+            raise Unavailable(f"no node has decided within {wait} s (`wait`): check the nodes with `folkmoot status`")
+        if not self.grant:
+            raise self._job.error or Unavailable("the client is closing")
+        return self.grant.result()
+
+    async def leave(self, patience: float = inf) -> None:
+        # The grant belongs to the parent of a forked process.
+        if self._pid == os.getpid():
+            self.left.set()
+            await self._nodes.driver.wait(self._job, seconds=patience if self.grant else WITHDRAWAL_WAIT)
+            if not self.grant:
+                await self._nodes.settle(WITHDRAWAL_WAIT)
+            elif patience == inf:
+                self._job.result()
+
+    async def _serve(self) -> None:
+        if not (self.grant or self.left or self._stop):
+            with self._nodes.driver.until(self.left, self._stop):
+                self.grant.set(await self._acquire())
+        if self.grant and self._keep:
+            await self._keep(self.grant.result(), self)
 
 
 class Lease:
     """The lease of a lock or task. A PUT to `path` renews it. `lost` turns a reason into an error.
 
-    `asked` is the time just before the request that got the token. Without it, `guard` starts with a renewal.
+    `asked` is the time just before the request that got the grant.
     """
 
     def __init__(
-        self,
-        nodes: Nodes,
-        path: str,
-        token: int,
-        length: float,
-        lost: Callable[[str], LeaseEnded],
-        asked: float = -math.inf,
+        self, writes: Writes, path: str, grant: Any, length: float, lost: Callable[[str], LeaseEnded], asked: float
     ) -> None:
-        self._nodes, self._path, self._token, self._lost = nodes, path, token, lost
-        self.length, self._asked, self._start = length, asked, now()
-        self._stopped = threading.Event()
+        self.nodes, self._writes, self.path, self._lost = writes.nodes, writes, path, lost
+        self.token, self.length, self._asked, self._start = int(grant["token"]), length, asked, now()
+        self.writes_may_be_missing = bool(grant.get("writes_may_be_missing"))
+        self.nodes.session.succeeded(grant.get("clock"))
+        self._gaps = self.nodes.session.gaps
+        # The reason why the handler must stop, or None once it has ended without one.
+        self.stop = Flag[LeaseEnded | None]()
         # The further members of a release.
         self.members: dict[str, Any] = {}
-        # The handler, once it has started.
-        self.working: asyncio.Task[Any] | None = None
-        # Whether somebody has cancelled the task, and whether `check_lease` has raised.
-        self.is_cancelled = self._has_stopped_thread = False
+        # The process, and the thread or task, that have received the grant.
+        self.owner: object = None
+        # Whether somebody has cancelled the task, and whether the handler learns of a stop.
+        self.is_cancelled, self.is_heeded = False, self.nodes.driver is not BLOCKING
 
     @property
-    def has_interrupted(self) -> bool:
-        """True if the handler has learned that it must stop."""
-        return self._has_stopped_thread or bool(self.working and self.working.cancelling())
+    def clock(self) -> str | None:
+        """Tells the next holder which writes to wait for, or that some may be missing."""
+        has_gap = self.nodes.session.gaps != self._gaps or (self.writes_may_be_missing and not self.owner)
+        return merge(INCOMPLETE if has_gap else None, self.nodes.session.clock or EMPTY)
 
-    async def guard(self, handler: Callable[[], Awaitable[T]], stop: asyncio.Future[None]) -> asyncio.Task[T] | None:
-        """Runs `handler`, and renews the lease until the handler has ended, also during its cleanup.
+    def hand_over(self) -> None:
+        """Call this just before the user's code gets the grant."""
+        self.owner = os.getpid(), self.nodes.driver.caller()
+        if self.writes_may_be_missing:
+            log.warning("%s: earlier writes may be missing at this node", self.path.removeprefix("/v1/"))
 
-        Returns the ended handler, or None if somebody has cancelled the task. Raises if the lease is lost, or if the
-        handler had to end because `stop` is done.
-        """
-        if not stop.done() and await self._begin():
-            return None
-        if stop.done():
-            raise self._lost("the client is closing")
-        return await self._guard(handler, stop)
+    @contextmanager
+    def guarding(self, closing: Flag[Any]) -> Iterator[None]:
+        """Surrounds the handler. Raises if it must not start."""
+        try:
+            current.set((*current.get(), self))
+            with watching((closing,), lambda: self.stop.set(self._lost("the client is closing"))):
+                self.check()
+                if self.is_heeded:
+                    self.nodes.driver.spawn(self._watch, is_lasting=True)
+                yield
+        finally:
+            # The garbage collector or another thread can end a block, in a context that has other leases.
+            current.set(tuple(it for it in current.get() if it is not self))
+            self._look()
+            self.stop.set(None)
+            self._writes.take_over()
+
+    def check(self) -> None:
+        # The thread reads the clock itself, because the renewals may be late or blocked.
+        if self._look():
+            self.is_heeded = True
+            raise self.stop.result() or LeaseEnded("the handler has ended")
+
+    async def keep(self, ready: Flag[None], end: Flag[Any]) -> None:
+        """Renews the lease until `end`, also during the cleanup of a handler."""
+        with self.nodes.driver.until(end):
+            # The lease began at some point after `asked`. If that was long ago, a renewal gives it a known start.
+            if not (is_due := self._start - self._asked > self.length / 10):
+                self._start = self._asked
+            try:
+                while not end:
+                    if not is_due:
+                        ready.set()
+                        await self._sleep_until(RENEW)
+                    if await self.renew():
+                        self.is_cancelled = True
+                        self.stop.set(self._lost("somebody has stopped or migrated it"))
+                    is_due = False
+            except FolkmootError as error:
+                self.stop.set(self._lost(str(error)))
+                ready.set()
+                await self.nodes.driver.wait(end)
 
     async def renew(self) -> bool:
         """Returns True if somebody has cancelled the task."""
         asked = now()
         answer = await self._call("PUT", self.until(1), {})
-        self._start = asked
+        self._start = self._asked = asked
         return bool(answer.get("cancel"))
 
-    async def keep_during(self, work: Awaitable[None]) -> None:
-        """Renews the lease until `work` has ended. A loss of the lease does not stop it."""
-        keeper = Restarting(lambda: self._keep(asyncio.Event()))
-        try:
-            await work
-        finally:
-            keeper.stop()
+    async def flush(self, seconds: float) -> bool:
+        """A release skips the write queue. So it first waits for the queued writes. Returns False if that fails."""
+        if self.owner and len(self._writes):
+            self._writes.take_over()
+            await self.keep(Flag(), done := self.nodes.driver.spawn(lambda: self._writes.flush(seconds)))
+            if done.error or not done.result():
+                self._gaps = -1
+                return False
+        return True
 
     async def release(self) -> None:
+        await self.flush(RELEASE_MAX)
         await self._call("DELETE", min(self.until(1), RELEASE_MAX), self.members)
-
-    async def _call(self, method: str, seconds: float, members: dict[str, Any]) -> Any:
-        """Sends the token to any node, for at most `seconds`."""
-        # Limit each attempt and each pause, so that there is time for further attempts.
-        timeout = min(self._nodes.timeout, DECISION_TIME, max(seconds / 4, 1.0))
-        request = Request.of(method, self._path, {"token": self._token, **members})
-        return await self._nodes.insist(request, timeout, seconds, self.length / 10)
 
     def until(self, share: float) -> float:
         """The seconds until this share of the lease has passed."""
         return self._start + self.length * share - now()
 
-    async def _begin(self) -> bool:
-        # The lease began at some point after `asked`. If that was long ago, a renewal gives it a known start.
-        if self._start - self._asked > self.length / 10:
-            await self._renew_or_lose()
-        else:
-            self._start = self._asked
-        self._check(STOP)
-        return self.is_cancelled
-
-    async def _guard(
-        self, handler: Callable[[], Awaitable[T]], closing: asyncio.Future[None]
-    ) -> asyncio.Task[T] | None:
-        context, cancelled = contextvars.copy_context(), asyncio.Event()
-        context.run(current.set, self._check_thread)
-        self.working = working = asyncio.create_task(self._handle(handler), context=context)
-        keepers = [Restarting(lambda: self._keep(cancelled)), Restarting(self._watch)]
-        failures, waiting = [keeper.ended for keeper in keepers], asyncio.create_task(cancelled.wait())
-        ends: list[asyncio.Future[Any]] = [working, waiting, closing, *failures]
-        try:
-            done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            self._stopped.set()
-            # `waiting` is cancelled only if the program cancels all tasks. That also cancels the handler, and a second
-            # cancel would interrupt its cleanup.
-            if not (waiting.cancelling() and working.cancelling()):
-                working.cancel()
-            waiting.cancel()
-            try:
-                await _await_cleanup(working)
-            finally:
-                await asyncio.gather(waiting, *(keeper.stop() for keeper in keepers), return_exceptions=True)
-        if working in done:
-            return working
-        for failure in failures:
-            if failure.done() and (error := failure.result()):
-                raise error
-        if cancelled.is_set():
-            return None
-        raise self._lost("the client is closing" if closing.done() else "the handler was cancelled")
-
-    async def _handle(self, handler: Callable[[], Awaitable[T]]) -> T:
-        self._check(STOP)
-        work = handler()
-        if not inspect.isawaitable(work):
-            advice = "the handler must be `async def`. Run blocking code with `await asyncio.to_thread(…)`"
-            raise WrongHandler(advice, work)
-        return await work
-
-    async def _keep(self, cancelled: asyncio.Event) -> None:
-        while True:
-            await self._sleep_until(RENEW)
-            if await self._renew_or_lose():
-                cancelled.set()
+    async def _call(self, method: str, seconds: float, members: dict[str, Any]) -> Any:
+        """Sends the token to any node, for at most `seconds`."""
+        # Limit each attempt and each pause, so that there is time for further attempts.
+        timeout = min(self.nodes.timeout, DECISION_TIME, max(seconds / 4, 1.0))
+        request = Request.of(method, self.path, {"token": self.token, **members})
+        return await self.nodes.insist(request, timeout, seconds, self.length / 10, clock=self.clock)
 
     async def _watch(self) -> None:
         """The time limit of a renewal does not count a suspend. So this method watches the clock meanwhile."""
-        while True:
-            await self._sleep_until(STOP)
-            self._check(STOP)
-
-    async def _renew_or_lose(self) -> bool:
-        self._check(1)
-        try:
-            self.is_cancelled |= await self.renew()
-            return self.is_cancelled
-        except FolkmootError as error:
-            raise self._lost(str(error)) from error
+        while not self._look():
+            await self.nodes.driver.wait(self.stop, seconds=min(self.until(STOP), LOOK))
 
     async def _sleep_until(self, share: float) -> None:
         while (seconds := self.until(share)) > 0:
-            await asyncio.sleep(min(seconds, LOOK))
+            await self.nodes.driver.wait(seconds=min(seconds, LOOK))
 
-    def _check(self, share: float) -> None:
-        if self.until(share) <= 0:
-            raise self._lost("no node renewed the lease in time")
-
-    def _check_thread(self) -> None:
-        # The thread reads the clock itself, because the event loop may be late or blocked.
-        if self._stopped.is_set() or self.until(STOP) <= 0:
-            self._has_stopped_thread = True
-            self._check(STOP)
-            raise LeaseEnded("the handler was cancelled or has ended")
-
-
-async def _await_cleanup(working: asyncio.Task[T]) -> None:
-    """Waits for the cleanup of a handler. The cleanup is interrupted only if the calling task is cancelled twice."""
-    caller = asyncio.current_task()
-    try:
-        if caller and not caller.cancelling():
-            # Unlike `gather`, `wait` does not pass a cancel on.
-            await asyncio.wait([working])
-    finally:
-        await asyncio.gather(working, return_exceptions=True)
+    def _look(self) -> bool:
+        if self.until(STOP) <= 0:
+            self.stop.set(self._lost("no node renewed the lease in time"))
+        return bool(self.stop)
 
 
 def now() -> float:

@@ -6,6 +6,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
 
+from .arguments import checked
 from .backlog import Priority
 from .request import Request, segment
 from .writes import Writes
@@ -15,6 +16,8 @@ Events = Callable[[Mapping[str, Any]], AsyncGenerator[dict[str, Any], None]]
 
 @dataclass(frozen=True)
 class Sent:
+    """The result of `send`."""
+
     id: str
     dropped: list[str]
     """The ids of older messages that the full mailbox has dropped, although a receiver may not have them yet."""
@@ -26,6 +29,8 @@ class Sent:
 
 @dataclass(frozen=True)
 class Message:
+    """A message in an inbox."""
+
     body: Any
     id: str
     from_: str
@@ -53,12 +58,11 @@ class Dropped:
     position: str
 
 
+@checked
 class AsyncInbox:
-    """The messages for one receiver. `AsyncClient.inbox` returns one."""
+    """The messages for one receiver. `client.inbox` returns one."""
 
     def __init__(self, events: Events, writes: Writes, name: str, groups: Sequence[str], task: str | None) -> None:
-        if isinstance(groups, str):
-            raise TypeError(f"`groups` is a list of names: write groups=[{groups!r}]")
         groups = list(groups)
         if name.startswith("group:") or any(group.startswith("group:") for group in groups):
             raise ValueError('give your own name, and the groups without `group:`: inbox("ash", groups=["builders"])')

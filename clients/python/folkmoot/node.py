@@ -1,6 +1,5 @@
 """A node that belongs to the programs that use its directory."""
 
-import asyncio
 import os
 import time
 from collections.abc import Sequence
@@ -8,16 +7,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from .arguments import checked
 from .blocking import Client
 from .client import AsyncClient
 from .errors import FolkmootError, Refused, StartError, Unavailable
 from .process import LEFT_FILE, Process, Setting
-from .runner import PerProcess, blocking, loop
+from .runner import blocking
 from .target import Target
 
-Clients = list[tuple[AsyncClient, asyncio.AbstractEventLoop]]
 
-
+@checked
 def start(
     data_dir: str | os.PathLike[str], join: str | Sequence[str] | None = None, *, wait: float = 60, **settings: Setting
 ) -> "Node":
@@ -38,7 +37,7 @@ def start(
     node = Node(process := Process(Path(data_dir).expanduser().absolute(), joins, settings))
     try:
         if wait:
-            _await_ready(node, process, wait)
+            _await_ready(process, wait)
     except BaseException:
         node.close()
         raise
@@ -65,11 +64,11 @@ class _Attributes:
 
 
 class AsyncNode(AsyncClient, _Attributes):
-    """The result of `async with start(…)`. It has the attributes and methods of `Node`."""
+    """A running node, and its client. Keep it: the node stops when its last user is closed or dropped."""
 
-    def __init__(self, process: Process, clients: Clients) -> None:
+    def __init__(self, process: Process, blocks: bool) -> None:
+        self._process, self._BLOCKS = process, blocks
         super().__init__(Target([process.address], own=process))
-        self._process, self._clients = process, clients
 
     async def invite(self) -> str:
         """The join string for another node. It contains the cluster key, so keep it secret."""
@@ -90,52 +89,43 @@ class AsyncNode(AsyncClient, _Attributes):
     async def _close(self) -> None:
         """Also closes the other form of this client, and stops the node if it has no other users."""
         await super()._close()
-        for client, its_loop in self._clients:
-            # The loop may be closed.
-            with suppress(RuntimeError):
-                its_loop.call_soon_threadsafe(_close, client)
-        # After the main thread has ended, Python starts no more work on threads. The node then stops at the exit.
-        with suppress(RuntimeError):
-            await asyncio.to_thread(self._process.stop)
+        await self._nodes.driver.offload(self._process.stop)
 
 
 class Node(Client, _Attributes):
     """A running node, and its client. `start` returns one."""
 
     def __init__(self, process: Process) -> None:
-        self._process, self._clients = process, PerProcess(self._use)
-        self._open(lambda: self._new_client(loop()))
+        self._process = process
+        self._open(lambda: AsyncNode(process, blocks=True))
 
     invite = blocking(AsyncNode.invite)
     leave = blocking(AsyncNode.leave)
 
     async def __aenter__(self) -> AsyncNode:
-        return self._enter(self._new_client(asyncio.get_running_loop()))
-
-    def _new_client(self, its_loop: asyncio.AbstractEventLoop) -> AsyncNode:
-        clients = self._clients()
-        clients.append((client := AsyncNode(self._process, clients), its_loop))
-        return client
-
-    def _use(self) -> Clients:
-        """Runs once in each process."""
-        self._process.use()
-        return []
+        client, own = AsyncNode(self._process, blocks=False), self._inner()._nodes
+        client._nodes.dependents.add(own)
+        own.dependents.add(client._nodes)
+        return self._enter(client)
 
 
-def _close(client: AsyncClient) -> None:
-    if not client._nodes.is_closed:
-        asyncio.create_task(AsyncClient._close(client))
-
-
-def _await_ready(node: Node, process: Process, seconds: float) -> None:
+def _await_ready(process: Process, seconds: float) -> None:
     deadline, pause = time.monotonic() + seconds, 0.005
-    while reasons := process.unready():
+    while reasons := _unready(process.address, deadline - time.monotonic()):
         if not process.has_node():
             raise StartError(f"the node in {process.directory} has stopped: {process.last_error()}")
         if time.monotonic() > deadline:
-            with suppress(FolkmootError):
-                seeds: list[dict[str, Any]] = node.request("GET", "/v1/cluster").get("joining", [])
+            with suppress(FolkmootError), Client(Target([process.address]), timeout=1) as client:
+                seeds: list[dict[str, Any]] = client.request("GET", "/v1/cluster").get("joining", [])
                 reasons += [f"{it['address']}: {it['last_error']}" for it in seeds if it.get("last_error")]
             raise StartError(f"the node is not ready after {seconds} s (`wait`): {'; '.join(reasons)}")
         time.sleep(pause := min(pause * 1.2, 0.2))
+
+
+def _unready(address: str, seconds: float) -> list[str]:
+    try:
+        with Client(Target([address]), timeout=max(seconds, 2)) as client:
+            client.request("GET", "/readyz")
+    except FolkmootError as error:
+        return list(getattr(error, "problem", {}).get("reasons") or [str(error)])
+    return []

@@ -1,27 +1,25 @@
 """Sends requests to the nodes, and moves to the next node after a failure."""
 
-import asyncio
 import json
-import math
 import secrets
-import time
-from collections.abc import Awaitable, Callable
+from asyncio import CancelledError
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
+from math import inf
+from time import monotonic
 from typing import Any, TypeVar
+from weakref import WeakSet
 
-from websockets.asyncio.client import ClientConnection
-
-from .connections import CONNECT_TIMEOUT, Connections, Endpoint
+from .connections import RUNNING_MAX, Connections, Endpoint
+from .drivers import AsyncioDriver, Driver, Flag, Places, Work
 from .errors import FolkmootError, OutcomeUnknown, Refused, Unavailable, is_crowded, is_lasting, is_temporary, refusal
-from .request import Answer, Request
-from .retry import Backoff, Retry, Session
-from .runner import mode, run
-from .shutdown import RELEASE_MAX, Holders
+from .request import Answer, Body, Request
+from .retry import Backoff, Retry
+from .session import Session
 from .target import Target
 from .trust import Trust
-from .wire import SILENCE_MAX, Broken
+from .wire import SILENCE_MAX, Broken, Response
 
 T = TypeVar("T")
 
@@ -30,50 +28,35 @@ CLOCK = "folkmoot-clock"
 PROBE_TIMEOUT = 2.0
 PROBE = Request("GET", "/healthz")
 # A POST to these paths changes nothing.
-SEARCHES = ("/v1/nearest/", "/v1/knowledge/similar", "/v1/assign")
+SEARCHES = ("/v1/nearest/", "/v1/knowledge/similar", "/v1/assign", "/v1/results")
 # A cancelled caller waits this many seconds for the withdrawal of its request. The rest happens in the background.
 WITHDRAWAL_WAIT = 0.2
+# The time limit for releasing a lease, in seconds. If the release fails, the lease expires by itself.
+RELEASE_MAX = 5.0
+# The time limit of one decision, in seconds. A node waits 5 s for the voters, and then answers with an error.
+DECISION_TIME = 6.0
 
-
-@dataclass
-class _Check:
-    """The last check of one node. All waiting requests share it."""
-
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    ended: float = -math.inf
-    hangs: bool = False
+_decode = json.JSONDecoder().raw_decode
 
 
 class Nodes:
-    def __init__(self, target: Target, backoff: Backoff, timeout: float) -> None:
-        self.target, self.urls = target, list(target.urls)
-        self.current = 0
-        self.timeout = timeout
+    def __init__(self, driver: Driver, target: Target, backoff: Backoff, timeout: float, session: Session) -> None:
+        self.driver, self.target, self.timeout, self.session = driver, target, timeout, session
+        self.urls, self.current, self._backoff = list(target.urls), 0, backoff
         self.headers = {"authorization": f"Bearer {target.token}"} if target.token else {}
-        self.trust = Trust(target)
-        self.sockets: set[ClientConnection] = set()
-        self.holders = Holders()
-        self._backoff, self._closed = backoff, asyncio.Event()
-        self._connections = Connections(self.trust.context)
+        self.trust, self._places = Trust(driver, target), Places(driver, RUNNING_MAX)
+        self.connections = Connections(driver, self.trust.context)
+        # Handlers stop when the client is closing. Its dependents are other clients, which close with it.
+        self.closing, self.closed, self.dependents = Flag[None](), Flag[None](), WeakSet[Nodes]()
+        # The jobs for which the client must stay open, and whether each only undoes a request.
+        self._holders = dict[Flag[None], bool]()
         self._endpoints = [Endpoint(url, self.headers) for url in self.urls]
-        self._checks = [_Check() for _ in self.urls]
-        self._loop: asyncio.AbstractEventLoop | None = None
+        # The last check of each node: whether it hangs, and when the check ended. All waiting requests share it.
+        self._checks = dict[int, Flag[tuple[bool, float]]]()
         # The node of `start` has left a request without an answer. The next request first finds out whether it lives.
         self._may_be_dying = False
-
-    @property
-    def is_closed(self) -> bool:
-        return self._closed.is_set()
-
-    def check_loop(self) -> None:
-        """Connections, queued writes and leases belong to the event loop of the first call."""
-        if not mode.is_direct and (running := asyncio.get_running_loop()) is not self._loop:
-            if self._loop:
-                raise RuntimeError(
-                    "this client belongs to another event loop, so nothing was sent: create an `AsyncClient` inside "
-                    "each `asyncio.run`, or use the blocking methods of `folkmoot.connect`"
-                )
-            self._loop = running
+        if target.own:
+            target.own.use()
 
     async def reach(self, node: int, call: Callable[[str], Awaitable[T]]) -> T:
         """Passes the URL to `call`. If the node of `start` has died, this first starts it again."""
@@ -83,22 +66,17 @@ class Nodes:
             # Its successor may have the same socket, but would not count this process as a user.
             if own.has_node() and not self._may_be_dying:
                 return await call(self.urls[node])
-        except Broken:
-            self._may_be_dying = True
+        except Broken as error:
+            self._may_be_dying = not isinstance(error, TimeoutError)
             raise
         except Unavailable as error:
-            if self.is_closed or not isinstance(error.__cause__, OSError):
+            if self.closed or not isinstance(error.__cause__, OSError):
                 raise
-        try:
-            self.urls[node] = own.revive() if mode.is_direct else await asyncio.to_thread(own.revive)
-        except RuntimeError:
-            # After the main thread has ended, Python starts no more work on threads.
-            self.urls[node] = own.revive()
-        self._may_be_dying = False
+        self.urls[node], self._may_be_dying = await self.driver.offload(own.revive), False
         return await call(self.urls[node])
 
     def retry(self, session: Session | None = None, is_patient: bool = False) -> Retry:
-        return Retry(self._backoff, len(self.urls), self._closed, session, is_patient)
+        return Retry(self.driver, self._backoff, len(self.urls), self.closed, session, is_patient)
 
     def leave(self, node: int) -> int:
         """Returns the node after `node`. New requests start there too."""
@@ -119,129 +97,153 @@ class Nodes:
 
         A request about a lease is urgent: it does not wait behind other requests.
         """
-        if self.is_closed:
+        if self.closed:
             raise Unavailable("the client is closed")
-        self.check_loop()
+        if type(self.driver) is AsyncioDriver:
+            self.driver.loop()
         if request.undo:
             send = partial(self.send, node, clock=clock, timeout=timeout, is_urgent=is_urgent)
             return await self._send_revocably(node, request, send, request.undo)
         url, timeout = self.urls[node], timeout or self.timeout
-        if self.trust.is_incomplete:
-            prepare = partial(self.trust.prepare, url, min(timeout, CONNECT_TIMEOUT))
-            run(prepare) if mode.is_direct else await prepare()
-        watch = partial(self._until_hung, node) if len(self.urls) > 1 and request is not PROBE else None
+        if self.trust.missing:
+            await self.trust.prepare(url, timeout)
+        hangs = partial(self._hangs, node) if len(self.urls) > 1 and request is not PROBE else None
         message = self._endpoints[node].message(request, clock)
+        pool, has_own = self.connections, self.target.own
+        exchange = partial(pool.exchange, message, timeout, hangs)
         try:
-            status, headers, body = await self.reach(
-                node, lambda url: self._connections.exchange(url, message, timeout, watch, is_urgent)
-            )
+            if is_urgent or (pool.idle[url] and not pool.busy):
+                response: Response | None = await (self.reach(node, exchange) if has_own else exchange(url))
+            else:
+                response = await self._places.run(partial(self.reach, node, exchange), timeout)
+            if not response:
+                raise Unavailable(f"cannot reach {url}: {RUNNING_MAX} other requests of this client still run")
         except Broken as error:
             raise OutcomeUnknown(f"{url} did not answer: {error}") from error
+        status, headers, data = response
         if not 200 <= status < 300:
-            raise refusal(status, body)
-        text = body.decode("utf-8", "replace")
+            raise refusal(status, data)
+        text = data.decode("utf-8", "replace")
         try:
             is_json = text and headers.get("content-type", "").startswith("application/json")
-            return Answer(json.loads(text) if is_json else text or None, headers)
-        except ValueError as error:
+            body = _decode(text.lstrip())[0] if is_json else text or None
+        except (ValueError, RecursionError) as error:
             raise OutcomeUnknown(f"{url} answered with malformed JSON") from error
+        return Answer(body if request.is_raw else Body(body if type(body) is dict else ()), headers)
 
-    async def ask(self, request: Request, session: Session, stays_if_crowded: bool = False) -> Answer:
+    async def ask(self, request: Request, stays_if_crowded: bool = False, keeps_clock: bool = False) -> Answer:
         """Tries each node, without a pause. Only a read is repeated after a node may have received it."""
-        node, failures = self.current, list[FolkmootError]()
-        # Allow one extra attempt if the first got no answer. It may have used an idle connection that was broken.
-        while not failures or len(failures) < len(self.urls) + (not isinstance(failures[0], Refused)):
+        node, attempts = self.current, len(self.urls)
+        failures: list[FolkmootError] = []
+        while len(failures) < attempts:
             try:
-                answer = await self.send(node, request, session.clock)
+                answer = await self.send(node, request, clock := self.session.clock)
             except FolkmootError as error:
                 if not is_temporary(error) or (stays_if_crowded and is_crowded(error)):
                     raise
+                # The first attempt may have used an idle connection that was broken.
+                attempts += not (failures or isinstance(error, Refused) or isinstance(error.__cause__, TimeoutError))
                 failures.append(error)
                 node = self.leave(node)
                 if isinstance(error, OutcomeUnknown) and request.method != "GET":
                     if not request.path.startswith(SEARCHES):
                         raise
             else:
-                session.succeeded()
+                self.session.succeeded(answer.headers.get(CLOCK) if keeps_clock else None, clock)
                 return answer
-        if session.forgets_clock_after(failures):
-            return await self.ask(request, session, stays_if_crowded)
+        if self.session.forgets_clock_after(failures):
+            return await self.ask(request, stays_if_crowded, keeps_clock)
         last = next(filter(is_lasting, failures), failures[-1])
         raise Unavailable(str(last)) if isinstance(last, OutcomeUnknown) else last
 
+    async def call(self, method: str, path: str, body: Any = None, params: Mapping[str, Any] | None = None) -> Any:
+        return (await self.ask(Request.of(method, path, body, params), keeps_clock=path.startswith("/v1/tasks/"))).body
+
     async def insist(
-        self,
-        request: Request,
-        timeout: float,
-        total: float | None = None,
-        pause_max: float = math.inf,
-        is_patient: bool = True,
+        self, request: Request, timeout: float, total: float = inf, pause_max: float = inf, clock: str | None = None
     ) -> Any:
         """Repeats a request about a task or a lock at any node, until it gets a final answer. It must be repeatable."""
-        node, retry = self.current, self.retry(is_patient=is_patient)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(total):
-                while True:
-                    try:
-                        return (await self.send(node, request, timeout=timeout, is_urgent=True)).body
-                    except FolkmootError as error:
-                        if not is_temporary(error) or self.is_closed:
-                            raise
-                        node = self.leave(node)
-                        await retry.after(error, pause_max)
+        node, retry = self.current, self.retry(is_patient=not request.path.endswith("/progress"))
+        with self.driver.until(seconds=total):
+            while total > 0:
+                try:
+                    return (await self.send(node, request, clock=clock, timeout=timeout, is_urgent=True)).body
+                except FolkmootError as error:
+                    if not is_temporary(error) or self.closed:
+                        raise
+                    node = self.leave(node)
+                    await retry.after(error, pause_max)
         raise Unavailable(f"no node confirmed {request.method} {request.path} in time")
+
+    async def within(self, wait: float, *flags: Flag[Any]) -> bool:
+        """Waits for a flag. After `wait`, a node still gets the time for one decision, unless all nodes are frozen."""
+        if not await self.driver.wait(*flags, seconds=wait + WITHDRAWAL_WAIT):
+            with self.driver.until(*flags, seconds=min(self.timeout, DECISION_TIME)):
+                while await self.any_answers(None):
+                    await self.driver.wait(seconds=SILENCE_MAX)
+        return any(flags)
 
     async def any_answers(self, besides: int | None) -> bool:
         """True if a node other than `besides` answers. Otherwise this client may be offline."""
-        probes = {asyncio.create_task(self._answers(node)) for node in range(len(self.urls)) if node != besides}
-        try:
-            while probes:
-                done, probes = await asyncio.wait(probes, return_when=asyncio.FIRST_COMPLETED)
-                if any(probe.result() for probe in done):
-                    return True
-            return False
-        finally:
-            for probe in probes:
-                probe.cancel()
+        probes = [self.driver.spawn(partial(self._answers, it)) for it in range(len(self.urls)) if it != besides]
+        while True:
+            running = [it for it in probes if not it]
+            if (answers := any(it.result() for it in probes if it and not it.error)) or not running:
+                return answers
+            await self.driver.wait(*running)
 
-    async def close(self) -> None:
-        self._closed.set()
-        self._connections.close()
-        await asyncio.gather(*(socket.close() for socket in self.sockets))
+    def hold(self, work: Work[None], undoes: bool = False) -> Flag[None]:
+        """Runs `work` to its end, whoever is cancelled. The client stays open meanwhile."""
+        self._holders[job := self.driver.spawn(work, is_lasting=True)] = undoes
+        job.then(partial(self._holders.pop, job, None))
+        return job
+
+    async def settle(self, seconds: float, only_undoing: bool = True) -> bool:
+        """Waits for the jobs of `hold`. Returns False if some still run."""
+        deadline = monotonic() + seconds
+        while jobs := [job for job, undoes in self._holders.copy().items() if not job and undoes >= only_undoing]:
+            if not await self.driver.wait(jobs[-1], seconds=deadline - monotonic()):
+                return False
+        return True
+
+    def close(self) -> None:
+        """Any thread can call this. Running handlers lose their leases."""
+        self.closing.set()
+        self.closed.set()
+        self.connections.close()
+        for other in list(self.dependents):
+            if not other.closed:
+                other.close()
 
     async def _send_revocably(
-        self,
-        node: int,
-        request: Request,
-        send: Callable[[Request], Any],
-        undo: Callable[[Any], Awaitable[None]],
+        self, node: int, request: Request, send: Callable[[Request], Awaitable[Answer]], undo: Callable[[Any], Any]
     ) -> Answer:
         """A cancel does not close the connection, because a grant may be on its way, and somebody must release it."""
         id = secrets.token_hex(16)
-        asking: asyncio.Task[Answer] = asyncio.create_task(send(request.with_header("folkmoot-wait", id)))
 
-        async def revoke() -> None:
-            await self._withdraw(node, id, asking)
-            if asking.cancel() or asking.cancelled() or isinstance(asking.exception(), OutcomeUnknown):
-                await undo(None)
-            elif not asking.exception():
-                await undo(asking.result().body)
+        async def ask() -> Answer:
+            with self.driver.until(dropped):
+                return await send(request.with_header("folkmoot-wait", id))
+            raise OutcomeUnknown("the request was withdrawn")
 
-        try:
-            return await asyncio.shield(asking)
-        except asyncio.CancelledError:
-            await self.holders.finish(revoke, WITHDRAWAL_WAIT, is_awaited=False)
-            raise
-
-    async def _withdraw(self, node: int, id: str, asking: asyncio.Task[Answer]) -> None:
-        """Asks the node to answer now. The withdrawal can overtake the request, so it is repeated."""
-        request, pause = Request("DELETE", f"/v1/waits/{id}"), 0.01
-        with suppress(TimeoutError):
-            async with asyncio.timeout(RELEASE_MAX):
-                while not asking.done():
+        async def revoke(pause: float = 0.01) -> None:
+            # The withdrawal asks the node to answer now. It can overtake the request, so it is repeated.
+            with self.driver.until(asking, seconds=RELEASE_MAX):
+                while not asking:
                     with suppress(FolkmootError):
-                        await self.send(node, request, is_urgent=True)
-                    await asyncio.wait([asking], timeout=(pause := 2 * pause))
+                        await self.send(node, Request("DELETE", f"/v1/waits/{id}"), is_urgent=True)
+                    await self.driver.wait(seconds=(pause := 2 * pause))
+            dropped.set()
+            await self.driver.wait(asking)
+            if not isinstance(asking.error, Refused | Unavailable):
+                await undo(None if asking.error else asking.result().body)
+
+        dropped = Flag[None]()
+        try:
+            return await self.driver.join(asking := self.driver.spawn(ask))
+        except CancelledError:
+            self.hold(revoke, undoes=True)
+            raise
 
     async def _answers(self, node: int) -> bool:
         try:
@@ -250,13 +252,11 @@ class Nodes:
             return isinstance(error, Refused) and error.status < 500
         return True
 
-    async def _until_hung(self, node: int) -> None:
-        check = self._checks[node]
-        while True:
-            async with check.lock:
-                if time.monotonic() - check.ended >= SILENCE_MAX:
-                    check.hangs = not await self._answers(node) and await self.any_answers(node)
-                    check.ended = time.monotonic()
-                if check.hangs:
-                    return
-            await asyncio.sleep(SILENCE_MAX)
+    def _hangs(self, node: int) -> bool:
+        async def check() -> tuple[bool, float]:
+            return not await self._answers(node) and await self.any_answers(node), monotonic()
+
+        last = self._checks.get(node)
+        if last is None or last.error or (last and monotonic() - last.result()[1] >= SILENCE_MAX):
+            last = self._checks[node] = self.driver.spawn(check)
+        return bool(last and last.result()[0])

@@ -11,15 +11,16 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, suppress
-from http.client import HTTPConnection, HTTPException
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 from . import program
-from .errors import NodeGone, StartError
+from .drivers import in_thread
+from .errors import NodeGone, StartError, Unavailable
 from .ownership import check_path
-from .retry import log
+from .session import log
 from .users import User, wait_for
 
 Setting = str | int | bool | os.PathLike[str] | Sequence[str] | None
@@ -44,14 +45,15 @@ START_TIME_MAX = 600.0
 # After a failed restart, calls fail for this many seconds without another attempt.
 RESTART_PAUSE = 1.0
 
-_running: set["Process"] = set()
+_running, _owner = WeakSet["Process"](), os.getpid()
 
 
 class Process:
     def __init__(self, directory: Path, join: Sequence[str], settings: Mapping[str, Setting]) -> None:
         """Returns when the API accepts requests."""
-        self.directory, self.log, self._log_start = directory, directory / "node.log", 0
-        self._join = join
+        # The folder of a release may have a link to the directory, and is deleted while the node still runs.
+        self._path, directory = directory, Path(os.path.realpath(directory))
+        self.directory, self.log, self._log_start, self._join = directory, directory / "node.log", 0, join
         self._given: dict[str, Any] = {name: value for name, value in settings.items() if value is not None}
         self._user, self._is_stopped = User(directory), False
         self._child: subprocess.Popen[bytes] | None = None
@@ -62,6 +64,7 @@ class Process:
 
     def use(self) -> None:
         """Makes this process a user of the node, and starts the node if none runs. A forked child calls it again."""
+        _forget_inherited()
         if self in _running or self._is_stopped:
             return
         self._lock, self._child = threading.RLock(), None
@@ -71,6 +74,11 @@ class Process:
         except BaseException:
             _running.discard(self)
             raise
+
+    def __del__(self) -> None:
+        if _owner == os.getpid() and self.has_node():
+            with suppress(Unavailable):
+                in_thread(self._detach, is_lasting=True)
 
     def has_node(self) -> bool:
         return self._user.has_node()
@@ -91,19 +99,6 @@ class Process:
             raise NodeGone("the program has closed this node: call `start` again")
         return self.address
 
-    def unready(self) -> list[str]:
-        """The reasons why the node is not ready."""
-        with closing(HTTPConnection("localhost")) as http:
-            http.sock = socket.socket(socket.AF_UNIX)
-            try:
-                http.sock.settimeout(STOP_TIME_MAX)
-                http.sock.connect(self.address.removeprefix("unix:"))
-                http.request("GET", "/readyz")
-                answer = json.load(http.getresponse())
-            except (OSError, HTTPException) as error:
-                return [f"it does not answer: {error}"]
-        return [] if answer.get("ready") else list(answer.get("reasons") or [answer["detail"]])
-
     def last_error(self) -> str:
         with suppress(OSError):
             # The log is shorter than before if the node has rotated it.
@@ -121,6 +116,7 @@ class Process:
 
     def _attach(self) -> None:
         try:
+            check_path(self._path)
             check_path(self.directory)
             for missing in [it for it in (*reversed(self.directory.parents), self.directory) if not it.exists()]:
                 missing.mkdir(0o700, exist_ok=True)
@@ -144,8 +140,8 @@ class Process:
         child, self._child = self._child, None
         if child and child.poll() is None:
             # The node serves other users, and must not stay as a zombie. After the main thread, no thread starts.
-            with suppress(RuntimeError):
-                threading.Thread(target=child.wait, name="folkmoot-node", daemon=True).start()
+            with suppress(Unavailable):
+                in_thread(child.wait, is_lasting=True)
 
     def _restart(self) -> None:
         if self._failure and time.monotonic() - self._failure[0] < RESTART_PAUSE:
@@ -215,7 +211,7 @@ class Process:
         if not self._clean_up():
             raise ValueError(f"its earlier node has not stopped: see {self.log}, and try again")
         variables, kept = _variables(join), self._kept()
-        own = {} if kept is None else _defaults(path, variables, kept, join)
+        own = {} if kept is None else _defaults(path, variables, kept, join, given.get("join_file"))
         settings: dict[str, Any] = {"api": "127.0.0.1:0", **own, **given}
         running: dict[str, Any] = {"settings": _digests({**settings, "join": join}), **self._socket()}
         self._write(RUNNING_FILE, running)
@@ -288,15 +284,16 @@ def _variables(join: Sequence[str]) -> dict[str, str]:
     return variables | {"FOLKMOOT_CONFIG": os.devnull, "FOLKMOOT_JOIN": ",".join(join)}
 
 
-def _defaults(path: str, variables: Mapping[str, str], kept: Mapping[str, Any], join: Sequence[str]) -> dict[str, Any]:
+def _defaults(path: str, variables: Mapping[str, str], kept: Any, join: Sequence[str], file: Any) -> dict[str, Any]:
     if kept:
         return {**kept, "listen": [_if_free(address) for address in kept["listen"]]}
     # Only the program can tell whether a join string leads to other hosts.
-    usual = program.ask(path, "config", "show", f"--data-dir={os.devnull}", variables=variables) if join else {}
+    flags = _flags({"data_dir": os.devnull, "join_file": file or []})
+    usual = program.ask(path, "config", "show", *flags, variables=variables) if join or file else {}
     return {
         "name": f"{socket.gethostname()[:40]}-{secrets.token_hex(3)}",
         "listen": ["0.0.0.0:0" if "0.0.0.0" in str(usual.get("listen")) else "127.0.0.1:0"],
-        "vote": not join,
+        "vote": not (join or file),
         # A cluster that needs no join string has no key. It is open to all users of this host anyway.
         "trust_loopback": bool(join) and all(":" in it or "/" in it for it in join),
     }
@@ -330,15 +327,18 @@ def _flags(settings: Mapping[str, Any]) -> Iterator[str]:
 
 @atexit.register
 def _stop_all() -> None:
+    _forget_inherited()
     for process in list(_running):
         process.stop()
 
 
-def _forget_all() -> None:
-    """A forked child becomes a user only at its first call."""
-    while _running:
+def _forget_inherited() -> None:
+    """A forked child becomes a user only at its first call. uWSGI forks in C, without the hooks of Python."""
+    global _owner
+    while _owner != os.getpid() and _running:
         _running.pop()._user.forget()
+    _owner = os.getpid()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_all)
+    os.register_at_fork(after_in_child=_forget_inherited)

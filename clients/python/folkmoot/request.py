@@ -3,8 +3,11 @@
 import json
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, NamedTuple
+from dataclasses import dataclass, field
+from typing import Any
 from urllib.parse import quote, urlencode
+
+from .errors import OutcomeUnknown
 
 _ENCODER = json.JSONEncoder(allow_nan=False, separators=(",", ":"))
 _is_plain_name = re.compile(r"[\w.~-]+", re.ASCII).fullmatch
@@ -12,13 +15,16 @@ _is_plain_path = re.compile(r"[\w.~/%?=&-]+", re.ASCII).fullmatch
 _is_header = re.compile(r"[!-9;-~]+: ([!-~]+( +[!-~]+)*)?").fullmatch
 
 
-class Request(NamedTuple):
+@dataclass(slots=True)
+class Request:
     method: str
     path: str
     body: bytes = b""
-    headers: dict[str, str] = {}
+    headers: dict[str, str] = field(default_factory=dict)
     undo: Callable[[Any], Awaitable[None]] | None = None
     """Releases what the answer grants, if the caller is cancelled. It gets the body, or None if no answer came."""
+    is_raw: bool = False
+    """The answer may be other than a JSON object."""
 
     @staticmethod
     def of(
@@ -27,6 +33,7 @@ class Request(NamedTuple):
         body: Any = None,
         params: Mapping[str, Any] | None = None,
         headers: Mapping[str, str] | None = None,
+        **more: Any,
     ) -> "Request":
         """Encodes the body now, so that each repeat has the same bytes. Leaves out parameters that are None."""
         if path[:1] != "/" or ("/." in path and {".", ".."} & set(path.split("/"))):
@@ -43,13 +50,19 @@ class Request(NamedTuple):
             if not _is_header(f"{name}: {value}"):
                 raise ValueError("a header can have only printable ASCII characters")
             named[name.lower()] = value
-        return Request(method.upper(), path, b"" if body is None else encode(body), named)
+        return Request(method.upper(), path, b"" if body is None else encode(body), named, **more)
 
     def with_header(self, name: str, value: str) -> "Request":
-        return Request(self.method, self.path, self.body, {**self.headers, name: value})
+        return Request(self.method, self.path, self.body, {**self.headers, name: value}, None, self.is_raw)
 
 
-class Answer(NamedTuple):
+class Body(dict[str, Any]):
+    def __missing__(self, name: str) -> Any:
+        raise OutcomeUnknown(f"the answer has no `{name}`: check that each URL leads to a Folkmoot node")
+
+
+@dataclass(slots=True)
+class Answer:
     body: Any
     headers: Mapping[str, str]
 

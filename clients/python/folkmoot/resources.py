@@ -4,20 +4,24 @@ from asyncio import Future
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
+from .arguments import checked
 from .documents import pack, path_of
 from .request import Request, segment
-from .retry import log
+from .session import log
 from .writes import Writes
 
 Ask = Callable[..., Awaitable[Any]]
 Object = dict[str, Any]
 
 
-class AsyncConflicts:
-    """The conflicts between concurrent writes."""
+class Part:
+    def __init__(self, writes: Writes) -> None:
+        self._writes, self._ask = writes, writes.nodes.call
 
-    def __init__(self, ask: Ask) -> None:
-        self._ask = ask
+
+@checked
+class AsyncConflicts(Part):
+    """The conflicts between concurrent writes."""
 
     def find(
         self, *, collection: str | None = None, status: str | None = None, severity: str | None = None
@@ -57,11 +61,9 @@ class AsyncConflicts:
         return dict(await self._ask("POST", f"/v1/conflicts/{segment(id)}/{action}", body, params=params))
 
 
-class AsyncHistory:
+@checked
+class AsyncHistory(Part):
     """The past states of documents. A time is an age such as `-2h`, an ISO time, or the `dot` of a receipt."""
-
-    def __init__(self, ask: Ask) -> None:
-        self._ask = ask
 
     def versions(self, name: str) -> AsyncGenerator[Object, None]:
         """Yields the versions of a document, the newest first. Each has `at`, `by`, `fields` and `complete`."""
@@ -77,11 +79,9 @@ class AsyncHistory:
         return dict(await self._ask("POST", "/v1/restore", body))
 
 
-class AsyncKnowledge:
+@checked
+class AsyncKnowledge(Part):
     """The statements that agents share. docs/fleet/knowledge.md lists the further fields and options."""
-
-    def __init__(self, ask: Ask, writes: Writes) -> None:
-        self._ask, self._writes = ask, writes
 
     def add(
         self, /, type: str, content: str, *, embedding: Iterable[float] | str | None = None, **fields: Any

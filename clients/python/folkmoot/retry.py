@@ -1,16 +1,13 @@
 """Decides when and where to try again."""
 
-import asyncio
-import logging
 import math
 import random
 import time
-from contextlib import suppress
 from dataclasses import dataclass
 
-from .errors import FolkmootError, Refused, Untrusted, is_full, is_lasting
-
-log = logging.getLogger("folkmoot")
+from .drivers import Driver, Flag
+from .errors import FolkmootError, Untrusted, is_full, is_lasting
+from .session import Session, log
 
 # One operation warns at most this often, in seconds.
 WARNING_INTERVAL = 30.0
@@ -32,11 +29,11 @@ class Retry:
     """
 
     def __init__(
-        self, backoff: Backoff, nodes: int, closed: asyncio.Event, session: "Session | None", is_patient: bool
+        self, driver: Driver, backoff: Backoff, nodes: int, closed: Flag[None], session: Session | None, patient: bool
     ) -> None:
         self._backoff, self._nodes, self._closed, self._session = backoff, nodes, closed, session
-        self._round: list[FolkmootError] = []
-        self._pause, self._is_patient, self._warned = backoff.first, is_patient, -math.inf
+        self._driver, self._round = driver, list[FolkmootError]()
+        self._pause, self._is_patient, self._warned = backoff.first, patient, -math.inf
 
     async def after(self, error: FolkmootError, pause_max: float = math.inf) -> None:
         """Waits until the next attempt is due. Raises if waiting cannot help."""
@@ -60,35 +57,4 @@ class Retry:
         if time.monotonic() - self._warned >= WARNING_INTERVAL:
             self._warned = time.monotonic()
             log.warning("trying again: %s", error)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(pause):
-                await self._closed.wait()
-
-
-class Session:
-    """The clock of the data that a client has written or seen. A node without all that data answers `behind`."""
-
-    def __init__(self, failover_wait: float, clock: str | None = None) -> None:
-        self.clock = clock
-        self._failover_wait = failover_wait
-        self._behind_since: float | None = None
-
-    def succeeded(self, clock: str | None = None) -> None:
-        # A read must not assign the clock, because another thread may be writing.
-        if clock:
-            self.clock = clock
-        self._behind_since = None
-
-    def forgets_clock_after(self, failures: list[FolkmootError]) -> bool:
-        """Forgets the clock if the nodes stay behind. The only node that has this data may be lost forever.
-
-        Call this only after each node has failed. Otherwise the next node may have the data.
-        """
-        if self.clock is None or not any(isinstance(it, Refused) and it.code == "behind" for it in failures):
-            return False
-        self._behind_since = since = self._behind_since or time.monotonic()
-        if time.monotonic() - since < self._failover_wait:
-            return False
-        log.warning("no reachable node has the latest data of this client: continuing with older data")
-        self.clock = self._behind_since = None
-        return True
+        await self._driver.wait(self._closed, seconds=pause)

@@ -3,26 +3,18 @@
 A program that has its own handler for SIGTERM keeps it.
 """
 
-import asyncio
 import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-# After SIGTERM, a worker that has ended looks this often for the end of the others, in seconds.
-LOOK = 0.02
-
 _listeners: list[Callable[[], object]] = []
 _is_signalled = False
 
 
-def _ignore() -> None:
-    pass
-
-
 @contextmanager
-def delaying_sigterm(listener: Callable[[], object] = _ignore) -> Iterator[None]:
+def delaying_sigterm(listener: Callable[[], object]) -> Iterator[None]:
     """Calls `listener` for each SIGTERM during the block. This needs such a block on the main thread."""
     is_main = threading.current_thread() is threading.main_thread()
     _listeners.append(listener)
@@ -46,10 +38,8 @@ def is_signalled() -> bool:
     return _is_signalled
 
 
-async def await_other_workers() -> None:
-    """After SIGTERM, the caller of an idle worker must not go on. It would close the client of the busy ones."""
-    while _is_signalled and any(listener is not _ignore for listener in _listeners):
-        await asyncio.sleep(LOOK)
+def awaits_workers() -> bool:
+    return _is_signalled and bool(_listeners)
 
 
 def _on_signal(*_: object) -> None:

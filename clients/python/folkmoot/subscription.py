@@ -7,19 +7,21 @@ from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
+from time import monotonic
 from typing import Any
 
-from websockets.asyncio.client import ClientConnection, connect
-from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
-from websockets.frames import CloseCode
+from websockets.client import ClientProtocol
+from websockets.exceptions import PayloadTooBig
+from websockets.frames import Frame, Opcode
+from websockets.protocol import State
+from websockets.uri import parse_uri
 
-from .connections import CONNECT_TIMEOUT
 from .documents import Document
-from .errors import FolkmootError, Refused, Unavailable, is_temporary, refusal, unreachable
+from .errors import FolkmootError, Refused, Unavailable, is_temporary, refusal
 from .nodes import Nodes
-from .retry import Session
-from .target import base_of, socket_of
-from .wire import GZIP
+from .session import Session
+from .target import base_of
+from .wire import CONNECT_TIMEOUT, GZIP, Broken, Connection
 
 # A node sends an error in place of a larger event.
 EVENT_BYTES_MAX = 16 << 20
@@ -96,7 +98,7 @@ class _View:
 
 async def events(nodes: Nodes, session: Session, options: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
     node, retry, position = nodes.current, nodes.retry(session), options.get("since")
-    while not nodes.is_closed:
+    while not nodes.closed:
         is_subscribed = False
         subscribe: dict[str, Any] = {"deltas": True, "gzip": True, **options}
         subscribe |= {"type": "subscribe", "sub": "s", "since": position, "clock": session.clock}
@@ -108,10 +110,10 @@ async def events(nodes: Nodes, session: Session, options: Mapping[str, Any]) -> 
                         session.succeeded()
                     elif frame["type"] == "event":
                         position = frame["position"]
-                        session.succeeded(frame.get("clock"))
+                        session.succeeded(frame.get("clock"), session.clock)
                         yield frame
         except FolkmootError as error:
-            if nodes.is_closed:
+            if nodes.closed:
                 return
             if not is_temporary(error):
                 raise
@@ -126,33 +128,66 @@ async def events(nodes: Nodes, session: Session, options: Mapping[str, Any]) -> 
 
 async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
     """The frames of one connection. An event is acknowledged when the caller asks for the next frame."""
-    nodes.check_loop()
-    socket = await nodes.reach(node, partial(_open, nodes))
-    nodes.sockets.add(socket)
-    texts: dict[str, bytes] = {}
+    await nodes.trust.prepare(nodes.urls[node], nodes.timeout)
+    open = partial(Connection.open, nodes.driver, tls=nodes.trust.context, timeout=nodes.timeout)
+    connection = await nodes.reach(node, open)
+    url, texts, pieces = base_of(nodes.urls[node]), dict[str, bytes](), list[Frame]()
+    socket = ClientProtocol(parse_uri(f"ws{url.removeprefix('http')}/v1/ws"), max_size=EVENT_BYTES_MAX)
+    (request := socket.connect()).headers.update(nodes.headers)
+    socket.send_request(request)
     try:
-        await socket.send(json.dumps({name: value for name, value in subscribe.items() if value is not None}))
-        while not nodes.is_closed:
-            frame = _decode(await socket.recv(), texts)
-            if frame["type"] == "error":
-                raise refusal(frame["problem"]["status"], json.dumps(frame["problem"]).encode())
-            yield frame
-            if frame["type"] == "event":
-                await socket.send(json.dumps({"type": "ack", "seq": frame["seq"]}))
-    except ConnectionClosed as error:
-        # The library has further limits of its own. A new connection would fail at the same event.
-        if error.sent and error.sent.code == CloseCode.MESSAGE_TOO_BIG and not error.rcvd_then_sent:
-            detail = f"a document is too large for a subscription: make it smaller, or filter it out ({error.sent})"
-            raise Refused(413, {"type": "urn:folkmoot:problem:body-too-large", "detail": detail}) from error
+        nodes.connections.busy.add(connection)
+        while not nodes.closed:
+            for event in await _receive(connection, socket, nodes.timeout):
+                reply = None
+                if not isinstance(event, Frame):
+                    if event.status_code != 101:
+                        raise refusal(event.status_code, bytes(event.body or b""))
+                    reply = {name: value for name, value in subscribe.items() if value is not None}
+                elif event.opcode <= Opcode.BINARY and (pieces := [*pieces, event])[-1].fin and not nodes.closed:
+                    frame, pieces = _decode(pieces, texts), []
+                    if frame["type"] == "error":
+                        raise refusal(frame["problem"]["status"], json.dumps(frame["problem"]).encode())
+                    yield frame
+                    reply = {"type": "ack", "seq": frame["seq"]} if frame["type"] == "event" else None
+                if reply and socket.state is State.OPEN:
+                    socket.send_text(json.dumps(reply).encode())
+                    connection.send(b"".join(socket.data_to_send()))
+    except (Broken, KeyError, ValueError, zlib.error) as error:
         raise Unavailable(f"the connection to {nodes.urls[node]} broke: {error}") from error
     finally:
-        nodes.sockets.discard(socket)
-        await socket.close()
+        nodes.connections.busy.discard(connection)
+        connection.close()
 
 
-def _decode(message: str | bytes, texts: dict[str, bytes]) -> dict[str, Any]:
+async def _receive(connection: Connection, socket: ClientProtocol, timeout: float) -> list[Any]:
+    """Waits for the answer to the handshake, or for frames. Pings a node that is silent for half of `timeout`."""
+    is_last = socket.state is State.CONNECTING
+    deadline = monotonic() + (min(CONNECT_TIMEOUT, timeout) if is_last else timeout / 2)
+    while not (events := socket.events_received()):
+        # A new connection would fail at the same event.
+        if isinstance(socket.parser_exc, PayloadTooBig):
+            detail = "a document is too large for a subscription: make it smaller, or filter it out"
+            raise Refused(413, {"type": "urn:folkmoot:problem:body-too-large", "detail": detail})
+        if socket.handshake_exc or socket.state > State.OPEN:
+            raise Broken(socket.handshake_exc or socket.close_rcvd or "it was closed")
+        if unsent := b"".join(socket.data_to_send()):
+            connection.send(unsent)
+        if (data := await connection.receive(min(deadline - monotonic(), 60))) is not None:
+            socket.receive_data(data) if data else socket.receive_eof()
+            deadline = monotonic() + timeout / 2
+        elif monotonic() >= deadline:
+            if is_last:
+                raise Broken("the node is silent")
+            socket.send_ping(b"")
+            is_last, deadline = True, monotonic() + timeout / 2
+    return events
+
+
+def _decode(pieces: list[Frame], texts: dict[str, bytes]) -> dict[str, Any]:
     """Rebuilds the whole frame. `texts` has the documents that deltas refer to. The node limits their size."""
-    if isinstance(message, bytes):
+    message = b"".join(it.data for it in pieces)
+    if pieces[0].opcode is Opcode.BINARY:
         message = zlib.decompressobj(GZIP).decompress(message, EVENT_BYTES_MAX)
     frame: dict[str, Any] = json.loads(message)
     if delta := frame.pop("delta", None):
@@ -163,28 +198,3 @@ def _decode(message: str | bytes, texts: dict[str, bytes]) -> dict[str, Any]:
         for name in delta["forget"]:
             texts.pop(name, None)
     return frame
-
-
-async def _open(nodes: Nodes, url: str) -> ClientConnection:
-    await nodes.trust.prepare(url, CONNECT_TIMEOUT)
-    unix: dict[str, Any] = {"unix": True, "path": path} if (path := socket_of(url)) else {}
-    try:
-        return await connect(
-            f"ws{base_of(url).removeprefix('http')}/v1/ws",
-            ssl=nodes.trust.context if url.startswith("https:") else None,
-            additional_headers=nodes.headers,
-            proxy=None,
-            compression=None,
-            open_timeout=CONNECT_TIMEOUT,
-            close_timeout=1,
-            ping_interval=nodes.timeout / 2,
-            ping_timeout=nodes.timeout / 2,
-            max_size=EVENT_BYTES_MAX,
-            # The node sends only 64 KiB ahead of the acknowledgements. A limit here would delay its pings.
-            max_queue=None,
-            **unix,
-        )
-    except InvalidStatus as error:
-        raise refusal(error.response.status_code, bytes(error.response.body or b"")) from error
-    except (OSError, WebSocketException) as error:
-        raise unreachable(url, error) from error

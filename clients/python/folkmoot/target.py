@@ -19,6 +19,8 @@ DEFAULT = "http://127.0.0.1:7117"
 class OwnNode(Protocol):
     """The node of `start`."""
 
+    def use(self) -> None: ...
+
     def has_node(self) -> bool: ...
 
     def revive(self) -> str: ...
@@ -28,13 +30,13 @@ class OwnNode(Protocol):
 class Target:
     urls: Sequence[str] = ()
     token: str | None = field(default=None, repr=False)
-    ca_file: str | None = None
+    ca_file: str | os.PathLike[str] | None = None
     # The SHA-256 of the public key of the cluster's CA. It has priority over `ca_file`.
     ca_hash: bytes | None = None
     own: OwnNode | None = None
 
     @staticmethod
-    def of(nodes: str | Sequence[str] | None, token: str | None, ca_file: str | None) -> "Target":
+    def of(nodes: str | Sequence[str] | None, token: str | None, ca_file: str | os.PathLike[str] | None) -> "Target":
         """Completes the arguments from the environment, with the rules of the command line."""
         if isinstance(nodes, str) and re.fullmatch(r"\s*fmc1[^.:]*", nodes):
             string, nodes = _decode(nodes), None

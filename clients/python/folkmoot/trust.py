@@ -1,15 +1,14 @@
 """Decides which certificates a client accepts."""
 
-import asyncio
 import hashlib
 import ssl
-from collections import defaultdict
 
 from .connections import Endpoint
+from .drivers import Driver, Places
 from .errors import Untrusted, unreachable
 from .request import Request
 from .target import Target
-from .wire import AsyncConnection, Broken
+from .wire import CONNECT_TIMEOUT, Broken, Connection
 
 # The certificate of a cluster's CA has less than 1 KiB.
 CA_BYTES_MAX = 16 << 10
@@ -19,39 +18,42 @@ BEFORE_KEY = (0xA0, 0x02, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE)
 
 
 class Trust:
-    def __init__(self, target: Target) -> None:
+    def __init__(self, driver: Driver, target: Target) -> None:
         # Loading the CAs of the system is slow, and plain HTTP does not need them.
         if not target.ca_hash and any(url.startswith("https:") for url in target.urls):
-            self.context = ssl.create_default_context(cafile=target.ca_file)
+            try:
+                self.context = ssl.create_default_context(cafile=target.ca_file)
+            except OSError as error:
+                raise Untrusted(f"cannot read {target.ca_file}: {error}. `folkmoot keys ca` prints a CA") from None
         else:
             self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         # The cluster's CA signs only for members, and each member is as good as another.
         self.context.check_hostname = not target.ca_hash
-        self._missing, self._locks = target.ca_hash, defaultdict[str, asyncio.Lock](asyncio.Lock)
-
-    @property
-    def is_incomplete(self) -> bool:
-        return self._missing is not None
+        self.missing, self._driver = target.ca_hash, driver
+        self._turns = {url: Places(driver, 1) for url in target.urls}
 
     async def prepare(self, url: str, timeout: float) -> None:
         """Fetches the CA of a client string. The string has only the hash of its key, but `ssl` needs a certificate."""
-        if not self._missing or not url.startswith("https:"):
-            return
+        if self.missing and url.startswith("https:"):
+            with self._driver.until(seconds=min(timeout, CONNECT_TIMEOUT)):
+                return await self._turns[url].run(lambda: self._load(url, timeout))
+            raise unreachable(url, TimeoutError("timed out"))
+
+    async def _load(self, url: str, timeout: float) -> None:
         try:
-            async with asyncio.timeout(timeout), self._locks[url]:
-                if wanted := self._missing:
-                    certificate = with_key(await _fetch(url, timeout), wanted)
-                    # Anybody can put the key into a false certificate. Only a member passes a handshake with it.
-                    trial = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-                    trial.check_hostname = False
-                    trial.load_verify_locations(cadata=certificate)
-                    (await AsyncConnection.open(url, trial, timeout)).close()
-                    self.context.load_verify_locations(cadata=certificate)
-                    self._missing = None
+            if wanted := self.missing:
+                certificate = with_key(await _fetch(self._driver, url, timeout), wanted)
+                # Anybody can put the key into a false certificate. Only a member passes a handshake with it.
+                trial = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+                trial.check_hostname = False
+                trial.load_verify_locations(cadata=certificate)
+                (await Connection.open(self._driver, url, trial, timeout)).close()
+                self.context.load_verify_locations(cadata=certificate)
+                self.missing = None
         except (ValueError, IndexError, ssl.SSLError) as error:
             advice = "Get a new client string with `folkmoot token create`"
             raise Untrusted(f"cannot trust {url}: it does not have the CA of the client string. {advice}") from error
-        except (Broken, OSError) as error:
+        except Broken as error:
             raise unreachable(url, error) from error
 
 
@@ -77,14 +79,11 @@ def _element(data: bytes, at: int, tag: int) -> tuple[int, int]:
     return start, start + size
 
 
-async def _fetch(url: str, timeout: float) -> bytes:
+async def _fetch(driver: Driver, url: str, timeout: float) -> bytes:
     """This connection is not verified, so it carries no token."""
     unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
-    try:
-        connection = await AsyncConnection.open(url, unverified, timeout, CA_BYTES_MAX)
-    except ssl.SSLError as error:
-        raise Broken(str(error)) from error
+    connection = await Connection.open(driver, url, unverified, timeout, CA_BYTES_MAX)
     try:
         message = Endpoint(url, {"accept-encoding": "identity"}).message(Request("GET", "/v1/ca"))
         status, _, body = await connection.exchange(message, timeout)

@@ -41,6 +41,8 @@ class User:
             yield
         finally:
             self._turn = None
+            # A child that was forked meanwhile would keep the lock.
+            _try_lock(turn, "LOCK_UN")
             os.close(turn)
 
     def join(self) -> bool:
@@ -49,7 +51,7 @@ class User:
         if self._pipe is None or _try_lock(self._pipe):
             self.close()
             return False
-        return _try_lock(self._pipe, shared=True)
+        return _try_lock(self._pipe, "LOCK_SH")
 
     @contextmanager
     def create(self) -> Iterator[int]:
@@ -59,7 +61,7 @@ class User:
         stdin = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)
         try:
             self._pipe = os.open(self._path, os.O_WRONLY)
-            _try_lock(self._pipe, shared=True)
+            _try_lock(self._pipe, "LOCK_SH")
             os.set_blocking(stdin, True)
             yield stdin
         finally:
@@ -122,12 +124,12 @@ def wait_for(holds: Callable[[], bool], seconds: float) -> bool:
     return True
 
 
-def _try_lock(file: int, shared: bool = False) -> bool:
+def _try_lock(file: int, mode: str = "LOCK_EX") -> bool:
     # The client also runs on Windows, which lacks this module.
     import fcntl
 
     try:
-        fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+        fcntl.flock(file, getattr(fcntl, mode) | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True

@@ -1,64 +1,66 @@
-"""One HTTP/1.1 connection, for an event loop or for a thread that blocks. llhttp parses the answers.
+"""One connection to a node. llhttp parses the answers.
 
 Complete HTTP libraries cost several times as much CPU time: see docs/internals/decisions.md.
 """
 
-import asyncio
-import select
+import os
 import socket
 import ssl
 import zlib
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
-from typing import Any, NamedTuple, Self, cast
+from typing import Any
 from urllib.parse import urlsplit
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
-from .runner import submit
+from .drivers import Driver, is_ready
+from .errors import unreachable
 from .target import base_of, socket_of
 
+CONNECT_TIMEOUT = 3.0
 # After this many seconds without an answer, the client checks that the node still runs.
 SILENCE_MAX = 1.0
-# A thread that blocks looks this often for the result of that check, in seconds.
-LOOK = 0.05
+# A request looks this often for the result of that check, in seconds.
+LOOK = 0.25
 # A proxy may close an idle connection just when a request is on its way. So it is reused only for this many seconds.
 IDLE_TIME_MAX = 5.0
+# One read takes a whole record of TLS, so nothing stays behind in its buffer.
 READ_BYTES = 32 << 10
 ANSWER_BYTES_MAX = 1 << 30
 GZIP = 16 + zlib.MAX_WBITS
+_NOT_YET = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+# The client reads no other headers.
+_HEADERS = {it.encode(): it for it in ("content-type", "content-encoding", "etag", "folkmoot-clock")}
+_LENGTHS = {b"content-length", b"transfer-encoding"}
 
-# Returns if the node hangs.
-Watch = Callable[[], Coroutine[Any, Any, None]]
+# The status, the headers and the body.
+Response = tuple[int, dict[str, str], bytes]
 
 
 class Broken(Exception):
     """No complete answer came. The node may have received the request."""
 
 
-class Response(NamedTuple):
-    status: int
-    headers: dict[str, str]
-    body: bytes
+class Late(Broken, TimeoutError):
+    """The time for the answer is up."""
 
 
 class _Reader:
     """Collects one answer after the other. The parser calls the methods `on_*`."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._parser, self._bytes_max = HttpResponseParser(self), bytes_max
-        self.is_reusable = False
-        self._begin(b"")
+        self._headers, self._pieces, self._bytes_max = dict[bytes, bytes](), list[bytes](), bytes_max
+        self.on_header, self.on_body = self._headers.__setitem__, self._pieces.append
+        self._parser = HttpResponseParser(self)
 
-    def _begin(self, message: bytes) -> None:
-        self._response: Response | None = None
-        self._headers: dict[str, str] = {}
-        self._pieces: list[bytes] = []
+    def begin(self, message: bytes) -> None:
+        self.response: Response | None = None
         self._status = self._bytes = 0
-        self._is_head, self._used_at, self.is_reusable = message[:5] == b"HEAD ", monotonic(), False
+        self._is_head, self.used_at, self.is_reusable = message[:5] == b"HEAD ", monotonic(), False
 
-    def _feed(self, data: bytes | memoryview) -> None:
+    def feed(self, data: bytes) -> None:
         """Empty `data` means that the connection has ended."""
         self._bytes += len(data)
         if self._bytes > self._bytes_max:
@@ -66,7 +68,7 @@ class _Reader:
         try:
             if data:
                 self._parser.feed_data(data)
-            elif self._status >= 200 and not {"content-length", "transfer-encoding"} & self._headers.keys():
+            elif self._status >= 200 and _LENGTHS.isdisjoint(map(bytes.lower, self._headers)):
                 self._complete()
             else:
                 raise Broken("the connection was closed")
@@ -76,208 +78,145 @@ class _Reader:
                 raise inner from None
             raise Broken(f"the answer is not valid HTTP: {error}") from error
 
-    def on_header(self, name: bytes, value: bytes) -> None:
-        self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
-
     def on_headers_complete(self) -> None:
         self._status = self._parser.get_status_code()
         if self._is_head and self._status >= 200:
             self._complete()
 
-    def on_body(self, piece: bytes) -> None:
-        self._pieces.append(piece)
-
     def on_message_complete(self) -> None:
-        if self._status < 200:
-            self._headers = {}
-        elif not self._response:
+        if self._status >= 200 and not self.response:
             self._complete()
             self.is_reusable = self._parser.should_keep_alive()
+        self._headers.clear()
+        self._pieces.clear()
 
     def _complete(self) -> None:
-        body = b"".join(self._pieces)
-        if body and self._headers.get("content-encoding") == "gzip":
+        body, headers = b"".join(self._pieces), {}
+        for name, value in self._headers.items():
+            if (name := name.lower()) in _HEADERS:
+                headers[_HEADERS[name]] = value.decode("latin-1")
+        if body and headers.get("content-encoding") == "gzip":
             body = (unpacker := zlib.decompressobj(GZIP)).decompress(body, self._bytes_max)
             if not unpacker.eof:
                 raise zlib.error("the compressed body is incomplete or too large")
-        self._response, self._pieces = Response(self._status, self._headers, body), []
+        self.response = self._status, headers, body
 
 
-class AsyncConnection(_Reader, asyncio.BufferedProtocol):
-    def __init__(self, bytes_max: int) -> None:
-        super().__init__(bytes_max)
-        self._buffer, self._loop = memoryview(bytearray(READ_BYTES)), asyncio.get_running_loop()
-        self._waiter: asyncio.Future[Response] | None = None
-
-    @classmethod
-    async def open(cls, url: str, tls: ssl.SSLContext, timeout: float, bytes_max: int = ANSWER_BYTES_MAX) -> Self:
-        loop, connection = asyncio.get_running_loop(), cls(bytes_max)
-        async with asyncio.timeout(timeout):
-            if path := socket_of(url):
-                await loop.create_unix_connection(lambda: connection, path)
-            else:
-                host, port, is_tls = _address(url)
-                await loop.create_connection(lambda: connection, host, port, ssl=tls if is_tls else None)
-        return connection
-
-    def is_fresh(self) -> bool:
-        if not self.is_reusable or self._transport.is_closing() or monotonic() - self._used_at >= IDLE_TIME_MAX:
-            return False
-        # A busy event loop has not seen yet that the other side has closed the connection.
-        return not _is_ready(self._transport.get_extra_info("socket").fileno(), False, 0)
-
-    async def exchange(self, message: bytes, timeout: float, watch: Watch | None = None) -> Response:
-        if self._transport.is_closing():
-            raise Broken("the connection was closed")
-        self._begin(message)
-        self._waiter = self._loop.create_future()
-        self._transport.write(message)
-        self._alarms: list[asyncio.Handle | asyncio.Task[None]]
-        self._alarms = [self._loop.call_later(min(timeout, SILENCE_MAX), self._on_silence, timeout, watch)]
-        try:
-            return await self._waiter
-        finally:
-            for alarm in self._alarms:
-                alarm.cancel()
-
-    def close(self) -> None:
-        # The event loop may be closed. The garbage collector then closes the socket.
-        with suppress(RuntimeError):
-            self._transport.abort()
-
-    interrupt = close
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
-
-    def get_buffer(self, size: int) -> memoryview:
-        return self._buffer
-
-    def buffer_updated(self, size: int) -> None:
-        if not self._waiter or self._waiter.done():
-            return self._fail("nobody has asked")
-        try:
-            self._feed(self._buffer[:size])
-        except Broken as error:
-            return self._fail(str(error))
-        if self._response:
-            # A node can refuse a request before it has read the body.
-            self.is_reusable &= not self._transport.get_write_buffer_size()
-            self._waiter.set_result(self._response)
-
-    def eof_received(self) -> None:
-        self.buffer_updated(0)
-        self.is_reusable = False
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self._fail(str(error or "the connection was closed"))
-
-    def _on_silence(self, timeout: float, watch: Watch | None) -> None:
-        self._alarms.append(self._loop.call_later(timeout - SILENCE_MAX, self._fail, _late(timeout)))
-        if watch:
-            self._alarms.append(self._loop.create_task(self._fail_after(watch)))
-
-    async def _fail_after(self, watch: Watch) -> None:
-        await watch()
-        self._fail(_HANGS)
-
-    def _fail(self, cause: str) -> None:
-        self.is_reusable = False
-        if self._waiter and not self._waiter.done():
-            self._waiter.set_exception(Broken(cause))
-
-
-class BlockingConnection(_Reader):
+class Connection:
     """An error of a socket has an `errno`. Any other `OSError` comes from a signal handler, and passes through."""
 
-    def __init__(self, url: str, tls: ssl.SSLContext, timeout: float) -> None:
-        super().__init__(ANSWER_BYTES_MAX)
-        path, (host, port, is_tls) = socket_of(url), _address(url)
-        self._socket = socket.socket(socket.AF_UNIX) if path else socket.create_connection((host, port), timeout)
-        try:
-            if path:
-                self._socket.settimeout(timeout)
-                self._socket.connect(path)
-            else:
-                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if is_tls:
-                self._socket = tls.wrap_socket(self._socket, server_hostname=host)
-            self._socket.setblocking(False)
-        except BaseException:
-            self._socket.close()
-            raise
+    def __init__(self, driver: Driver, link: socket.socket, bytes_max: int) -> None:
+        self.link, self._driver, self._reader = link, driver, _Reader(bytes_max)
+        self._unsent: bytes | memoryview = b""
+        self.is_reusable = False
+
+    @staticmethod
+    async def open(
+        driver: Driver, url: str, tls: ssl.SSLContext, timeout: float, bytes_max: int = ANSWER_BYTES_MAX
+    ) -> "Connection":
+        parts = urlsplit(base_of(url))
+        failure: OSError = TimeoutError("timed out")
+        with driver.until(seconds=(timeout := min(timeout, CONNECT_TIMEOUT))):
+            for family, address in (addresses := await _addresses(driver, url)):
+                try:
+                    with driver.until(seconds=timeout / min(len(addresses), 2)):
+                        connection = Connection(driver, socket.socket(family), bytes_max)
+                        await connection._connect(address, tls if parts.scheme == "https" else None, parts.hostname)
+                        return connection
+                except OSError as error:
+                    if error.errno is None:
+                        raise
+                    failure = failure if isinstance(failure, ssl.SSLError) else error
+        raise unreachable(url, failure) from failure
 
     def is_fresh(self) -> bool:
-        return monotonic() - self._used_at < IDLE_TIME_MAX and not _is_ready(self._socket.fileno(), False, 0)
+        return monotonic() - self._reader.used_at < IDLE_TIME_MAX and not is_ready(self.link, False, 0)
 
-    def exchange(self, message: bytes, timeout: float, watch: Watch | None) -> Response:
-        self._begin(message)
-        unsent, watcher = self._send(memoryview(message)), None
+    async def exchange(self, message: bytes, timeout: float, hangs: Callable[[], bool] | None = None) -> Response:
+        self.is_reusable, reader, step = False, self._reader, SILENCE_MAX
+        reader.begin(message)
+        self.send(message)
+        while not reader.response:
+            left = reader.used_at + timeout - monotonic()
+            if (data := await self.receive(left if left < step else step)) is not None:
+                reader.feed(data)
+            elif hangs and monotonic() - reader.used_at >= SILENCE_MAX:
+                step = LOOK
+                if hangs():
+                    raise Broken("it hangs, and another node runs")
+            if left <= 0 and not reader.response:
+                raise Late(f"nothing came within {timeout:.3g} s")
+        # A node can refuse a request before it has read the body.
+        self.is_reusable = reader.is_reusable and not self._unsent
+        return reader.response
+
+    def send(self, data: bytes) -> None:
+        """Sends what fits at once. `receive` sends the rest."""
+        if data:
+            self._unsent = bytes(self._unsent) + data if self._unsent else data
         try:
-            while not self._response:
-                if (left := self._used_at + timeout - monotonic()) <= 0:
-                    raise Broken(_late(timeout))
-                if _is_ready(self._socket.fileno(), bool(unsent), min(left, LOOK if watcher else SILENCE_MAX)):
-                    self._receive()
-                    unsent = self._send(unsent) if unsent and not self._response else unsent
-                elif watcher and watcher.done():
-                    raise Broken(_HANGS)
-                elif watch and not watcher:
-                    watcher = submit(watch)
-        finally:
-            if watcher:
-                watcher.cancel()
-        self.is_reusable &= not unsent
-        return self._response
-
-    def close(self) -> None:
-        self._socket.close()
-
-    def interrupt(self) -> None:
-        """Wakes the thread that waits in `exchange`."""
-        with suppress(OSError):
-            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
-
-    def _send(self, unsent: memoryview) -> memoryview:
-        try:
-            return unsent[self._socket.send(unsent) :]
-        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            return unsent
+            count = self.link.send(self._unsent)
+            self._unsent = memoryview(self._unsent)[count:] if count < len(self._unsent) else b""
+        except _NOT_YET:
+            pass
         except OSError as error:
             if error.errno is None:
                 raise
             # The node may have refused the request, and closed the connection. Its answer can still be read.
-            return unsent[:0]
+            self._unsent = b""
 
-    def _receive(self) -> None:
-        # One read takes a whole record of TLS, so nothing stays behind in its buffer.
+    async def receive(self, seconds: float) -> bytes | None:
+        """Returns None if nothing has come yet, and no bytes at the end of the connection."""
+        if not await self._driver.ready(self.link, bool(self._unsent), seconds):
+            return None
         try:
-            data = self._socket.recv(READ_BYTES)
-        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            return
+            return self.link.recv(READ_BYTES)
+        except _NOT_YET:
+            if self._unsent:
+                self.send(b"")
+            return None
         except OSError as error:
             if error.errno is None:
                 raise
             raise Broken(str(error)) from error
-        self._feed(data)
+
+    def close(self) -> None:
+        self.link.close()
+
+    __del__ = close
+
+    async def _connect(self, address: Any, tls: ssl.SSLContext | None, host: str | None) -> None:
+        try:
+            self.link.setblocking(False)
+            if isinstance(address, str):
+                return self.link.connect(address)
+            self.link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with suppress(BlockingIOError):
+                self.link.connect(address)
+            await self._driver.ready(self.link, True, 2 * CONNECT_TIMEOUT)
+            if code := self.link.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                raise OSError(code, os.strerror(code))
+            if tls:
+                self.link = link = tls.wrap_socket(self.link, server_hostname=host, do_handshake_on_connect=False)
+                while True:
+                    try:
+                        return link.do_handshake()
+                    except _NOT_YET as error:
+                        await self._driver.ready(link, isinstance(error, ssl.SSLWantWriteError), CONNECT_TIMEOUT)
+        except BaseException:
+            self.close()
+            raise
 
 
-_HANGS = "it hangs, and another node runs"
-
-
-def _is_ready(file: int, sends: bool, seconds: float) -> bool:
-    # Windows has only `select`. Elsewhere, `select` fails in a program with more than 1,024 open files.
-    if not hasattr(select, "poll"):
-        return any(select.select([file], [file] * sends, [], seconds))
-    (poll := select.poll()).register(file, select.POLLIN | select.POLLOUT * sends)
-    return bool(poll.poll(seconds * 1000))
-
-
-def _late(timeout: float) -> str:
-    return f"nothing came within {timeout:.3g} s"
-
-
-def _address(url: str) -> tuple[str, int, bool]:
-    """The host, the port, and whether the connection uses TLS."""
-    parts = urlsplit(base_of(url))
-    return parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80), parts.scheme == "https"
+async def _addresses(driver: Driver, url: str) -> list[tuple[int, Any]]:
+    if path := socket_of(url):
+        return [(socket.AF_UNIX, path)]
+    parts = urlsplit(url)
+    address = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+    if address[0].replace(".", "").isdigit():
+        return [(socket.AF_INET, address)]
+    try:
+        found = await driver.offload(lambda: socket.getaddrinfo(*address, type=socket.SOCK_STREAM))
+    except (socket.gaierror, UnicodeError) as error:
+        raise unreachable(url, error) from error
+    return [(it[0], it[4]) for it in found]

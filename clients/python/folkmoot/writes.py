@@ -3,23 +3,28 @@
 A node recognises the repeat of a write by its ticket and its number, but only if it has the first write. So after a
 lost answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
 
-A caller that blocks makes the first attempt on its own thread, if no other write waits. The event loop does all else.
+A caller that blocks makes the first attempt on its own thread, if no other write waits. A sender in the background does
+all else. It can take over that attempt at any moment, as if its answer was lost. So a signal handler can write,
+although it has interrupted a write.
 """
 
 import asyncio
 import os
+import threading
 import time
 from collections.abc import Callable
-from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from dataclasses import dataclass
+from itertools import islice
+from math import inf
+from typing import Any, TypeVar, cast
 
 from . import batches
-from .backlog import PRIORITIES, Backlog, Priority, Write
-from .errors import FolkmootError, NodeGone, OutcomeUnknown, Refused, Unavailable, is_full, is_lasting, is_temporary
-from .nodes import CLOCK, Nodes
+from .backlog import BYTES_MAX, PRIORITIES, Backlog, Priority, Write
+from .drivers import BLOCKING, AsyncioDriver, Flag, in_thread
+from .errors import FolkmootError, NodeGone, OutcomeUnknown, QueueFull, Refused, Unavailable
+from .errors import is_full, is_lasting, is_temporary
+from .nodes import CLOCK, DECISION_TIME, Nodes
 from .request import Answer, Request
-from .retry import Session
-from .runner import loop, mode, run, submit
 from .wire import SILENCE_MAX
 
 T = TypeVar("T")
@@ -29,41 +34,47 @@ T = TypeVar("T")
 REPEAT_AGE_MAX = 12 * 3600
 # One write gets at most this many new tickets. Only a load balancer makes so many stale.
 RENEWALS_MAX = 8
-# `flush` looks this often whether another thread has ended its attempt, in seconds.
-LOOK = 0.005
 
 
-class _Attempt(NamedTuple):
+@dataclass(slots=True)
+class _Attempt:
     node: int
     request: Request
     # The wall clock also runs while the host is suspended.
     since: float
 
 
+class _Arrival(Flag[None]):
+    """The write of a caller that blocks. The flag is set once the sender need not wait for that caller."""
+
+    is_first = False
+    failure: FolkmootError | None = None
+
+    def __init__(self, write: Write) -> None:
+        Flag.__init__(self)
+        self.write, self.thread = write, threading.get_ident()
+        # The caller sends only if it fills this slot before the sender does.
+        self.attempt: dict[int, _Attempt | None] = {}
+
+
 class Writes:
-    def __init__(self, nodes: Nodes, session: Session, queue_max: int, failover_wait: float) -> None:
-        self._nodes, self._session, self._failover_wait = nodes, session, failover_wait
-        self._backlog, self._is_closed = Backlog(queue_max), False
-        self._sender: asyncio.Task[None] | None = None
+    def __init__(self, nodes: Nodes, queue_max: int, wait: float) -> None:
+        self.nodes, self._driver, self._session, self.wait = nodes, nodes.driver, nodes.session, wait
+        # The main thread never takes the mutex of the backlog, because a signal can suspend it anywhere.
+        self._backlog = Backlog(queue_max, inf if nodes.driver is BLOCKING else BYTES_MAX)
+        self._mutex, self._is_sending = threading.RLock(), False
+        # Whoever removes an arrival from this list is responsible for its write.
+        self._arrivals = list[_Arrival]()
         self._ticket: str | None = None
-        self._number = 0
+        self._number, self._group_max = 0, batches.WRITES_MAX
         # The node that has confirmed the last write at its first attempt, and the time of that answer.
         self._confirmed: tuple[int, float] | None = None
-        # After a cancel, the next sender repeats this attempt.
+        # The sender continues after this attempt or this failure, if it has taken over or was cancelled.
         self._attempt: _Attempt | None = None
-        # The failure of a direct attempt. It counts as the first of the sender.
         self._failure: FolkmootError | None = None
-        self._group_max = batches.WRITES_MAX
-        # Only the owner of the key 0 may send: this object for the event loop, or the write of a caller that blocks.
-        # Unlike a lock, this shows after Ctrl-C whether the interrupted thread has got its turn.
-        self._turn: dict[int, object] = {}
 
     def __len__(self) -> int:
-        return len(self._backlog) + self._has_direct_write()
-
-    @property
-    def is_closed(self) -> bool:
-        return self._is_closed
+        return len(self._arrivals) + len(self._backlog)
 
     def add(
         self,
@@ -73,137 +84,195 @@ class Writes:
         part: Callable[[], batches.Part] | None = None,
     ) -> asyncio.Future[T]:
         """`part` makes the form in which the write can travel with others. It may be called later."""
-        if self._is_closed:
+        if self.nodes.closed:
             raise Unavailable("the client is closed")
         if priority not in PRIORITIES:
             raise ValueError(f"{priority!r} is not a priority: choose 'low', 'normal', 'high' or 'urgent'")
-        if mode.is_direct:
-            # A direct caller only awaits the result.
-            return cast("asyncio.Future[T]", self._add_directly(request, parse, priority, part))
-        self._nodes.check_loop()
-        write = Write(request, parse, asyncio.get_running_loop().create_future(), priority, part)
-        self._backlog.add(write, self._has_direct_write())
-        self._start_sender()
-        return write.result
+        if (size := len(request.body)) > BYTES_MAX:
+            detail = f"this write has {size} bytes, and a node accepts at most {BYTES_MAX // 2}: split the data"
+            raise Refused(413, {"type": "urn:folkmoot:problem:body-too-large", "detail": detail})
+        write = Write(request, priority, part)
+        if type(self._driver) is not AsyncioDriver:
+            # A caller that blocks only awaits the result.
+            return cast("asyncio.Future[T]", (self._block if self.wait == inf else self._block_in_time)(write, parse))
+        result: asyncio.Future[T] = self._driver.loop().create_future()
 
-    async def flush(self) -> None:
-        direct = self._turn.get(0, self)
-        while direct is not self and self._turn.get(0) is direct:
-            await asyncio.sleep(LOOK)
-        # Do not wait for later writes. Otherwise a task that keeps writing would block this call forever.
-        for write in list(self._backlog):
-            self._nodes.check_loop()
-            await write.ended.wait()
+        def settle() -> None:
+            write.callbacks.clear()
+            if not result.done():
+                try:
+                    result.set_result(parse(write.result()))
+                except Exception as error:
+                    result.set_exception(error)
 
-    async def close(self) -> None:
-        self._is_closed = True
-        if self._sender:
-            self._sender.cancel()
-        self._fail_all()
-        if self._sender:
-            await asyncio.wait([self._sender])
+        self._backlog.add(write, 0)
+        write.then(settle)
+        if not self._is_sending:
+            self._collect()
+        return result
 
-    def _fail_all(self) -> None:
-        for sent in list(self._backlog.sent):
-            self._backlog.finish(sent, OutcomeUnknown("the client was closed while it tried to send this write"))
-        for write in list(self._backlog):
-            self._backlog.finish(write, Unavailable("the client was closed before it sent this write"))
+    async def flush(self, seconds: float = inf) -> bool:
+        """Ignores later writes, or a task that keeps writing would block it forever. Returns False after `seconds`."""
+        if not (self._arrivals or self._is_sending):
+            return True
+        with self._driver.until(seconds=seconds):
+            self.take_over()
+            await self._await_callers()
+            for write in await self._guarded(lambda: list(self._collect())):
+                await self._driver.wait(write)
+            return True
+        return False
 
-    def _has_direct_write(self) -> bool:
-        return self._turn.get(0, self) is not self
+    def take_over(self) -> None:
+        """If this thread is in the middle of a write, we are in a signal handler, and must not wait for that call."""
+        for arrival in self._arrivals[:]:
+            if arrival.thread == threading.get_ident():
+                arrival.set()
 
-    async def _add_directly(
-        self, request: Request, parse: Callable[[Any], T], priority: Priority, part: Callable[[], batches.Part] | None
-    ) -> T:
-        turn, node, adoption, answer = object(), self._nodes.current, None, None
+    async def _block_in_time(self, write: Write, parse: Callable[[Any], T]) -> T:
+        def give_up() -> None:
+            if write in self._collect().sent:
+                raise OutcomeUnknown(f"no node has confirmed this write within {self.wait} s. It may still be applied")
+            error = Unavailable(f"no node has taken this write within {self.wait} s: check {self.nodes.urls}")
+            self._backlog.finish(write, error) if write in self._backlog else write.set(error=error)
+
+        with self._driver.until(seconds=self.wait):
+            return await self._block(write, parse)
+        await self._guarded(give_up)
+        return parse(write.result())
+
+    async def _block(self, write: Write, parse: Callable[[Any], T]) -> T:
+        if self._backlog.bytes + len(write.request.body) > BYTES_MAX:
+            await self.flush()
+        arrival, node, answer = _Arrival(write), self.nodes.current, None
         try:
-            if self._backlog.takes_first(request) and self._turn.setdefault(0, turn) is turn:
-                self._attempt = None
+            self._arrivals.append(arrival)
+            if self._arrivals[:1] == [arrival] and not self._is_sending and not _is_vote(write.request):
+                arrival.is_first = True
                 await self._prepare(node)
-                answer = await self._send(node, request)
+                if attempt := arrival.attempt.setdefault(0, self._new_attempt(node, write.request)):
+                    answer = await self._send(attempt)
+                    self._take(arrival)
+            arrival.set()
+            if not answer:
+                self.take_over()
+                await self._guarded(self._collect)
         except BaseException as error:
-            if answer or self._turn.get(0) is not turn or (isinstance(error, FolkmootError) and _is_final(error)):
-                raise
-            if isinstance(error, Refused | Unavailable) and not _is_stale(error):
-                self._nodes.leave(node)
+            arrival.failure = error if isinstance(error, FolkmootError) else None
+            is_over = not arrival.failure or (_is_final(arrival.failure) and self._take(arrival))
+            arrival.set()
             # The write stays in the queue also after Ctrl-C, as it does after a cancel.
-            adoption = submit(partial(self._adopt, turn, request, parse, priority, error))
-            if not isinstance(error, FolkmootError):
+            if arrival in self._arrivals:
+                in_thread(self._collect)
+            if is_over:
                 raise
-        finally:
-            if not adoption and self._turn.get(0) is turn:
-                del self._turn[0]
-                if self._backlog:
-                    loop().call_soon_threadsafe(self._start_sender)
-        if answer:
-            return parse(answer.body)
-        return adoption.result() if adoption else run(partial(self.add, request, parse, priority, part))
+        return parse(answer.body if answer else await self._driver.join(write))
 
-    async def _adopt(
-        self, turn: object, request: Request, parse: Callable[[Any], T], priority: Priority, error: BaseException
-    ) -> T:
-        """Continues a write whose direct attempt has failed, and ends the turn of its thread."""
-        if self._turn.get(0) is not turn:
-            raise OutcomeUnknown("the caller was interrupted")
-        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._backlog.adopt(write := Write(request, parse, result, priority, None))
-        if self._attempt:
-            self._backlog.sent = {write: None}
-        elif isinstance(error, FolkmootError) and not _is_stale(error):
-            self._failure = error
-        del self._turn[0]
-        if self._is_closed:
-            self._fail_all()
-        elif _ends_repeats(error, is_repeat=False):
-            self._backlog.finish(write, cast(Exception, error))
-        self._start_sender()
-        return await result
+    def _take(self, arrival: _Arrival) -> bool:
+        try:
+            self._arrivals.remove(arrival)
+        except ValueError:
+            return False
+        return True
 
-    def _start_sender(self) -> None:
-        if self._backlog and not self._sender and self._turn.setdefault(0, self) is self:
-            self._sender = asyncio.create_task(self._send_all())
-            self._sender.add_done_callback(self._on_sender_end)
+    async def _guarded(self, change: Callable[[], T]) -> T:
+        def locked() -> T:
+            with self._mutex:
+                return change()
 
-    def _on_sender_end(self, _: object) -> None:
-        self._sender = None
-        if not self._backlog:
-            del self._turn[0]
-        # Restart a cancelled sender. A program that stops cancels all tasks, but a cleanup may wait for a write.
-        self._start_sender()
+        is_main = self._driver is BLOCKING and threading.get_ident() == threading.main_thread().ident
+        return await self._driver.offload(locked) if is_main else locked()
+
+    async def _await_callers(self) -> None:
+        for arrival in self._arrivals[:]:
+            # A signal handler may wait for another thread, whose write waits for the main thread.
+            is_main = arrival.thread == threading.main_thread().ident
+            await self._driver.wait(arrival, seconds=DECISION_TIME if is_main else inf)
+            arrival.set()
+
+    def _collect(self) -> Backlog:
+        """Queues the writes that their callers do not send, and starts the sender."""
+        with self._mutex:
+            was_sending, self._is_sending = self._is_sending, True
+            for arrival in filter(self._take, [it for it in self._arrivals[:] if it]):
+                self._queue(arrival)
+            if not was_sending:
+                self._driver.spawn(self._send_all, is_lasting=self._driver is not BLOCKING)
+        return self._backlog
+
+    def _queue(self, arrival: _Arrival) -> None:
+        write, attempt, failure = arrival.write, arrival.attempt.setdefault(0, None), arrival.failure
+        try:
+            if not arrival.is_first:
+                return self._backlog.add(write, len(self._arrivals))
+        except QueueFull as error:
+            return write.set(error=error)
+        self._backlog.adopt(write)
+        if attempt and not isinstance(failure, Refused | Unavailable):
+            self._attempt, self._backlog.sent = attempt, {write: None}
+            if failure and _ends_repeats(failure, is_repeat=False):
+                self._finish(failure)
+        elif failure and not _is_stale(failure):
+            self._failure = failure
+
+    def _finish(self, error: Exception | None, body: Any = None) -> None:
+        with self._mutex:
+            self._attempt = None
+            self._session.gaps += isinstance(error, OutcomeUnknown)
+            for write in list(self._backlog.sent) or list(islice(self._backlog, 1)):
+                self._backlog.finish(write, error, body)
 
     async def _send_all(self) -> None:
-        while backlog := self._backlog:
+        while True:
+            await self._await_callers()
+            with self._mutex:
+                if not (backlog := self._collect() if self._arrivals else self._backlog):
+                    self._is_sending = False
+                    return
             try:
-                answer = await (self._repeat(self._attempt) if backlog.sent and self._attempt else self._deliver())
-                self._group_max = min(2 * self._group_max, batches.WRITES_MAX)
-                for write in list(backlog.sent):
-                    backlog.finish(write, None, write.parse(answer.body))
+                if self.nodes.closed:
+                    raise Unavailable("the client is closed")
+                if answer := await (self._repeat(self._attempt) if backlog.sent else self._deliver()):
+                    self._group_max = min(2 * self._group_max, batches.WRITES_MAX)
+                    self._finish(None, answer.body)
+                    if self._driver is not BLOCKING:
+                        # The caller often has its next write ready, which then needs no new sender.
+                        await asyncio.sleep(0)
             except Exception as error:
-                if isinstance(error, Refused) and len(backlog.sent) > 1:
+                if self.nodes.closed and backlog.sent:
+                    self._finish(OutcomeUnknown("the client was closed while it tried to send this write"))
+                elif self.nodes.closed:
+                    self._finish(Unavailable("the client was closed before it sent this write"))
+                elif isinstance(error, Refused) and len(backlog.sent) > 1:
                     # Nothing was written. Halve the group until the refused write is alone, and gets its own error.
                     self._group_max, backlog.sent = len(backlog.sent) // 2, {}
-                elif not self._is_closed:
-                    for write in list(backlog.sent) or backlog.next_group(1):
-                        backlog.finish(write, error)
-            self._attempt = None
+                else:
+                    self._finish(error)
 
-    async def _deliver(self) -> Answer:
-        """Tries the nodes in turn, until one may have received a write."""
-        node, retry, renewals = self._nodes.current, self._nodes.retry(self._session), 0
+    async def _deliver(self) -> Answer | None:
+        """Tries the nodes in turn, until one may have received a write. Returns None if all callers have given up."""
+        node, retry, renewals = self.nodes.current, self.nodes.retry(self._session), 0
         failure, self._failure = self._failure, None
         if failure:
+            node = self.nodes.leave(node)
             await retry.after(failure)
-        while True:
+        while self._backlog and not self.nodes.closed:
             try:
                 await self._prepare(node)
                 # Choose the write only now, because a more urgent one may have come meanwhile.
-                group = self._backlog.next_group(self._group_max)
-                self._backlog.sent, request = dict.fromkeys(group), group[0].request
+                with self._mutex:
+                    if not self._backlog:
+                        break
+                    group = self._backlog.next_group(self._group_max)
+                    self._backlog.sent, self._attempt, request = dict.fromkeys(group), None, group[0].request
+                if _is_vote(request):
+                    break
                 if len(group) > 1:
                     request = batches.request_of([write.part for write in group if write.part])
-                return await self._send(node, request)
+                self._attempt = self._new_attempt(node, request)
+                return await self._send(self._attempt)
             except OutcomeUnknown as error:
-                if not self._attempt or _ends_repeats(error, is_repeat=False):
+                if _ends_repeats(error, is_repeat=False):
                     raise
                 return await self._repeat(self._attempt)
             except FolkmootError as error:
@@ -212,27 +281,28 @@ class Writes:
                     raise
                 self._backlog.sent = {}
                 if not _is_stale(error):
-                    node = self._nodes.leave(node)
+                    node = self.nodes.leave(node)
                     await retry.after(error)
                 elif (renewals := renewals + 1) > RENEWALS_MAX:
                     why = "refuses its own tickets, so nothing was written: each URL must lead to exactly one node"
-                    raise Unavailable(f"{self._nodes.urls[node]} {why}") from error
+                    raise Unavailable(f"{self.nodes.urls[node]} {why}") from error
+        return await self.nodes.ask(request, keeps_clock=True) if self._backlog.sent else None
 
-    async def _send(self, node: int, request: Request) -> Answer:
-        """The first attempt. Unless the node has refused it, it stays in `_attempt`."""
+    def _new_attempt(self, node: int, request: Request) -> _Attempt:
         self._number += 1
-        request = request.with_header("folkmoot-write", f"{self._ticket}:{self._number}:{os.urandom(8).hex()}")
-        self._attempt = _Attempt(node, request, time.time())
+        id = f"{self._ticket}:{self._number}:{os.urandom(8).hex()}"
+        return _Attempt(node, request.with_header("folkmoot-write", id), time.time())
+
+    async def _send(self, attempt: _Attempt) -> Answer:
         try:
-            answer = await self._nodes.send(node, request, self._session.clock)
-        except (Refused, Unavailable) as error:
-            self._attempt = None
+            answer = await self.nodes.send(attempt.node, attempt.request, clock := self._session.clock)
+        except Refused as error:
             if _is_stale(error):
                 # Take a new id, because a copy of this process may use the old one.
-                self._ticket = None
+                self._ticket = self._confirmed = None
             raise
-        self._session.succeeded(answer.headers.get(CLOCK))
-        self._confirmed = (node, time.monotonic())
+        self._session.succeeded(answer.headers.get(CLOCK), clock)
+        self._confirmed = (attempt.node, time.monotonic())
         return answer
 
     async def _prepare(self, node: int) -> None:
@@ -242,19 +312,19 @@ class Writes:
             return
         request = Request.of("GET", "/v1/ticket", params={"previous": self._ticket})
         try:
-            self._ticket = (await self._nodes.send(node, request, None)).body["ticket"]
+            self._ticket = (await self.nodes.send(node, request, None)).body["ticket"]
         except OutcomeUnknown as error:
             raise Unavailable(str(error)) from error
-        except (KeyError, TypeError) as error:
-            raise Unavailable(f"{self._nodes.urls[node]} returned no ticket: is it a Folkmoot node?") from error
 
-    async def _repeat(self, attempt: _Attempt) -> Answer:
-        node, retry, cause = attempt.node, self._nodes.retry(), "it is too old to repeat"
-        while time.time() - attempt.since < REPEAT_AGE_MAX:
+    async def _repeat(self, attempt: _Attempt | None) -> Answer:
+        if not attempt:
+            raise OutcomeUnknown("the program was stopped during the vote on this write")
+        node, retry, cause = attempt.node, self.nodes.retry(), "it is too old to repeat"
+        while time.time() - attempt.since < REPEAT_AGE_MAX and not self.nodes.closed:
             try:
                 # Send a clock, even an empty one. A restarted node then first fetches the writes that it lost.
-                answer = await self._nodes.send(node, attempt.request, self._session.clock or "")
-                self._session.succeeded(answer.headers.get(CLOCK))
+                answer = await self.nodes.send(node, attempt.request, (clock := self._session.clock) or "")
+                self._session.succeeded(answer.headers.get(CLOCK), clock)
                 return answer
             except FolkmootError as error:
                 cause = str(error)
@@ -264,15 +334,20 @@ class Writes:
                     break
                 # Giving up early helps only if the next write has another node to go to.
                 age = time.time() - attempt.since
-                besides = node if age < self._nodes.timeout else None
-                if age >= self._failover_wait and await self._nodes.any_answers(besides):
+                besides = node if age < self.nodes.timeout else None
+                if age >= self._session.failover_wait and await self.nodes.any_answers(besides):
                     break
                 await retry.pause(error)
-        self._nodes.leave(node)
+        self.nodes.leave(node)
         raise OutcomeUnknown(
-            f"{self._nodes.urls[node]} may have applied this write, but has not confirmed it. Read the state before "
+            f"{self.nodes.urls[node]} may have applied this write, but has not confirmed it. Read the state before "
             f"you repeat the write. The cause: {cause}"
         )
+
+
+def _is_vote(request: Request) -> bool:
+    """The voters cannot recognise a repeat. So such a write has no ticket, and is never repeated."""
+    return "durability=quorum" in request.path
 
 
 def _is_stale(error: FolkmootError) -> bool:

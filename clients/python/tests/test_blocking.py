@@ -23,7 +23,7 @@ def test_it_works_inside_an_event_loop_as_in_a_notebook(nodes: list[str]) -> Non
         with folkmoot.connect(nodes) as client:
             assert client.cache("cell").get_or_compute("k", threading.get_ident) == threading.get_ident()
             assert next(client.subscribe("cell")) == folkmoot.Synced()
-            until(lambda: not client._inner()._nodes.sockets)
+            until(lambda: not client._inner()._nodes.connections.busy)
 
     asyncio.run(cell())
 

@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 
 from folkmoot import Backoff, AsyncClient, LockLost, OutcomeUnknown, Refused, Unavailable, leases
-from folkmoot.nodes import Nodes
+from folkmoot.nodes import RELEASE_MAX, Nodes
 from folkmoot.request import Answer, Request
-from folkmoot.shutdown import RELEASE_MAX
 
 
 async def same(token: int) -> int:

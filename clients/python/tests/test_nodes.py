@@ -1,6 +1,7 @@
 """The client keeps its clock and its token, and does not repeat what cannot succeed."""
 
 import asyncio
+import threading
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ from folkmoot.nodes import CLOCK, Nodes
 from folkmoot.request import Answer, Request, encode
 from folkmoot.resources import given
 from folkmoot.retry import Retry
-from folkmoot.wire import BlockingConnection
+from folkmoot.wire import Connection
 
 
 @pytest.mark.parametrize("writes", [False, True])
@@ -133,15 +134,15 @@ def test_a_full_node_takes_the_deletion_that_travelled_with_a_refused_write(monk
 
 
 def test_an_interrupted_blocking_write_counts_once(nodes: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    exchange = BlockingConnection.exchange
+    exchange = Connection.exchange
 
-    def interrupt(connection: BlockingConnection, message: bytes, *arguments: Any) -> Any:
-        response = exchange(connection, message, *arguments)
-        if message.startswith(b"PATCH"):
+    async def interrupt(connection: Connection, message: bytes, *arguments: Any) -> Any:
+        response = await exchange(connection, message, *arguments)
+        if message.startswith(b"PATCH") and threading.current_thread() is threading.main_thread():
             raise KeyboardInterrupt
         return response
 
-    monkeypatch.setattr(BlockingConnection, "exchange", interrupt)
+    monkeypatch.setattr(Connection, "exchange", interrupt)
     with connect(nodes[0]) as client:
         with pytest.raises(KeyboardInterrupt):
             client.patch("interrupted/a", [{"field": "n", "incr": 1}], upsert=True)

@@ -25,7 +25,7 @@ class Node:
         self.is_clean, self.interruptions = False, 0
 
     async def send(self, nodes: Nodes, request: Request) -> Answer:
-        if nodes.is_closed:
+        if nodes.closed:
             raise Unavailable("the client is closed")
         if request.path.startswith("/v1/ticket"):
             return Answer({"ticket": "t"}, {})
@@ -99,7 +99,7 @@ def test_the_end_of_the_block_cancels_the_handler_and_waits_for_it(node: Node, k
         async with AsyncClient(URL) as client:
             holder = asyncio.create_task(node.hold(client, kind))
             await node.started.wait()
-        assert node.is_clean and client._nodes.is_closed
+        assert node.is_clean and client._nodes.closed
         with suppress(LockLost):
             await holder
 
@@ -119,7 +119,7 @@ def test_a_cleanup_that_outlasts_the_wait_keeps_the_client_open(node: Node, kind
         return holder
 
     asyncio.run(main())
-    assert node.is_clean and client._nodes.is_closed
+    assert node.is_clean and client._nodes.closed
 
 
 def test_a_node_that_hangs_does_not_delay_the_error_of_a_computation(monkeypatch: pytest.MonkeyPatch) -> None:

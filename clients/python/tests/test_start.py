@@ -282,7 +282,7 @@ def test_calls_do_not_wait_for_a_node_that_cannot_start_again(tmp_path: Path, ca
                 await node.put("notes/a", {})
             with pytest.raises(folkmoot.Unavailable, match=f"the node has died.*{cause}"):
                 blocking.put("notes/a", {})
-        until(lambda: blocking._inner()._nodes.is_closed)
+        until(lambda: blocking._inner()._nodes.closed)
 
     with folkmoot.start(tmp_path / "a") as seed:
         asyncio.run(main())

@@ -287,7 +287,7 @@ asyncio.run(client.queue(sys.argv[2]).work(handle))
 def test_an_idle_worker_on_the_main_thread_leaves_the_others_their_time(nodes: list[str]) -> None:
     script = """
 def handle(task):
-    while len(folkmoot.signals._listeners) < 4:
+    while len(folkmoot.signals._listeners) < 2:
         time.sleep(0.01)
     os.kill(os.getpid(), 15)
     time.sleep(1)

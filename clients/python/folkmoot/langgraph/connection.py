@@ -1,63 +1,67 @@
-"""The client of a store or a checkpointer. It runs in the loop of `runner`, so any thread and any loop can use it."""
+"""The client of a store or a checkpointer. It blocks, so any thread can use it, and any loop through a thread."""
 
-import asyncio
 import math
-import os
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future
-from typing import Any, Self
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Self, TypeVar, cast
 
 from .. import batches
 from ..blocking import Client
 from ..client import AsyncClient
-from ..documents import Receipt
-from ..errors import FolkmootError, QueueFull, Refused
+from ..drivers import BLOCKING, AsyncioDriver, Flag, Places, Work
+from ..errors import FolkmootError, Refused
 from ..request import encode
-from ..retry import log
-from ..runner import submit
+from ..runner import PerProcess
+from ..session import log
 
+T = TypeVar("T")
 Source = Client | AsyncClient | str | Sequence[str] | None
 # Writes that must be in the same batch.
 Group = Sequence[Mapping[str, Any]]
 
 # A request can have 8 MiB. A larger batch is split.
 BATCH_BYTES_MAX = 4 << 20
+# Further calls of an event loop wait for a thread.
+THREADS_MAX = 32
+_ANY_LOOP = AsyncioDriver()
 
 
 class Connected:
-    _sweeper: Future[None] | None
-
-    def _connect(self, nodes: Source, options: Mapping[str, Any]) -> None:
+    def _connect(self, nodes: Source, options: Mapping[str, Any], make: Callable[[AsyncClient], T]) -> Callable[[], T]:
         """Makes a client of its own, which ends with the given one."""
-        self._given, self._sweeper, self._pid = nodes, None, os.getpid()
         given = nodes._inner() if isinstance(nodes, Client) else nodes
-        self._client = Client(given._nodes.target if isinstance(given, AsyncClient) else given, **options)
+        self._client = own = Client(given._nodes.target if isinstance(given, AsyncClient) else given, **options)
+        self._places = PerProcess(lambda: Places(_ANY_LOOP, THREADS_MAX))
         if isinstance(given, AsyncClient):
-            own = self._client
-            self._close_with_given = lambda: submit(own._inner().close)
-            given._on_close.add(self._close_with_given)
+            given._nodes.dependents.add(own._inner()._nodes)
+        return PerProcess(lambda: make(own._inner()))
 
-    def _inner(self) -> AsyncClient:
-        if isinstance(self._given, Client):
-            # After a fork, this makes the child a user of a started node.
-            self._given._inner()
-        return self._client._inner()
+    async def _arun(self, work: Work[T]) -> T:
+        async def call() -> T:
+            with BLOCKING.until(left):
+                return await work()
 
-    def _sweep_every(self, minutes: float | None, sweep: Callable[[], Awaitable[int]]) -> None:
+        left = Flag[None]()
+        try:
+            return cast(T, await self._places().run(lambda: _ANY_LOOP.join(BLOCKING.spawn(call))))
+        finally:
+            left.set()
+
+    def _sweep_every(self, minutes: float | None, sweep: Work[int]) -> None:
         async def repeat(seconds: float) -> None:
-            while not self._client._inner()._nodes.is_closed:
-                await asyncio.sleep(seconds)
+            while not await BLOCKING.wait(closed, dropped, seconds=seconds):
                 try:
                     await sweep()
                 except FolkmootError as error:
                     log.warning("cannot delete the expired data of LangGraph: %s", error)
 
-        self._sweeper = submit(lambda: repeat(minutes * 60)) if minutes else None
+        if minutes:
+            closed, dropped = self._client._inner()._nodes.closed, Flag[None]()
+            weakref.finalize(self, dropped.set)
+            BLOCKING.spawn(lambda: repeat(minutes * 60), is_lasting=True)
 
     def close(self) -> None:
         """Closes the connections now. Running operations fail. A node that you have passed keeps running."""
-        if self._sweeper and os.getpid() == self._pid:
-            self._sweeper.cancel()
         self._client.close()
 
     def __enter__(self) -> Self:
@@ -70,7 +74,7 @@ class Connected:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await asyncio.to_thread(self.close)
+        await _ANY_LOOP.offload(self.close)
 
 
 async def lag_of(client: AsyncClient) -> float:
@@ -85,19 +89,19 @@ async def lag_of(client: AsyncClient) -> float:
 
 class Writer:
     def __init__(self, client: AsyncClient, bytes_max: int = BATCH_BYTES_MAX) -> None:
-        self._client, self._bytes_max, self._queuing = client, bytes_max, asyncio.Lock()
+        self._client, self._bytes_max = client, bytes_max
 
     async def write(self, groups: Sequence[Group], durability: str | None = None) -> None:
         """Writes the groups in order, in as few batches as possible. If a value is not JSON, it writes nothing."""
         for batch in groups if len(groups) == 1 else list(self._batches(groups)):
-            await (await self._enqueue(batches.Part.of(batch, durability)))
+            await self._client._add_batch(batches.Part.of(batch, durability))
 
     async def write_each(self, groups: Sequence[Group]) -> list[Exception | None]:
         """Returns the error of each group. It is like one `write` for each, without the cost of a task for each."""
         try:
             part = batches.Part.of([write for group in groups for write in group], None)
             if len(groups) == 1 or len(part.text) <= batches.BYTES_MAX:
-                await (await self._enqueue(part))
+                await self._client._add_batch(part)
                 return [None] * len(groups)
         except (Refused, TypeError, ValueError) as error:
             if len(groups) == 1:
@@ -106,15 +110,6 @@ class Writer:
             return [error] * len(groups)
         half = len(groups) // 2
         return await self.write_each(groups[:half]) + await self.write_each(groups[half:])
-
-    async def _enqueue(self, part: batches.Part) -> asyncio.Future[Receipt]:
-        """Waits for room, because the client refuses a write if its queue is full."""
-        async with self._queuing:
-            try:
-                return self._client._add_batch(part)
-            except QueueFull:
-                await self._client.flush()
-                return self._client._add_batch(part)
 
     def _batches(self, groups: Sequence[Group]) -> Iterator[Group]:
         batch, size = list[Mapping[str, Any]](), 0

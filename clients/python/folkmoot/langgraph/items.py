@@ -1,8 +1,8 @@
 """Runs the operations of LangGraph on one collection. The caller has already computed the embeddings."""
 
-import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
+from functools import partial
 from itertools import takewhile
 from os.path import commonprefix
 from typing import Any
@@ -10,9 +10,10 @@ from typing import Any
 from langgraph.store.base import GetOp, ListNamespacesOp, PutOp, SearchItem, SearchOp
 
 from ..client import AsyncClient
+from ..drivers import Places
 from ..errors import FolkmootError, Refused
 from ..request import segment
-from ..retry import log
+from ..session import log
 from . import layout
 from .connection import Writer, lag_of
 
@@ -33,13 +34,14 @@ Found = dict[str, Any]
 class Items:
     def __init__(self, client: AsyncClient, collection: str) -> None:
         self._client, self._collection = client, collection
-        self._writer, self._reading = Writer(client), asyncio.Semaphore(READS_MAX)
+        self._writer, self._reading = Writer(client), Places(client._nodes.driver, READS_MAX)
 
     async def get(self, namespace: tuple[str, ...], ops: Sequence[GetOp]) -> dict[str, Found]:
         """Returns the documents of one namespace by their keys."""
         keys = {layout.id_of(namespace, op.key): op.key for op in ops}
         groups = _id_groups(sorted(keys)) if len(keys) >= SHARED_GETS_MIN else ([id] for id in keys)
-        found = {keys[it["id"]]: it for some in await asyncio.gather(*map(self._get, groups)) for it in some}
+        pages = await self._client._nodes.driver.gather(partial(self._get, it) for it in groups)
+        found = {keys[it["id"]]: it for some in pages for it in some}
         await self._renew([found[key] for key in {op.key for op in ops if op.refresh_ttl} & found.keys()])
         return found
 
@@ -50,8 +52,7 @@ class Items:
         if vector is not None and op.limit > 0:
             limit = min(end, PAGE_LEN_MAX)
             query = {"vector": vector, "prefix": prefix, "where": where, "select": SELECT, "limit": limit}
-            async with self._reading:
-                found = (await self._client.request("POST", f"/v1/nearest/{segment(self._collection)}", query))["items"]
+            found = (await self._read("POST", "nearest", query))["items"]
             if len(found) == PAGE_LEN_MAX < end:
                 raise ValueError(f"a query can return only the best {PAGE_LEN_MAX} items: lower `offset` or `limit`")
             # Items without an embedding fill the remaining places.
@@ -155,8 +156,11 @@ class Items:
         return found
 
     async def _page(self, **params: Any) -> Any:
-        async with self._reading:
-            return await self._client.request("GET", f"/v1/docs/{segment(self._collection)}", params=params)
+        return await self._read("GET", "docs", None, params)
+
+    async def _read(self, method: str, route: str, body: Any, params: Any = None) -> Any:
+        path = f"/v1/{route}/{segment(self._collection)}"
+        return await self._reading.run(lambda: self._client.request(method, path, body, params=params))
 
 
 def _id_groups(ids: Sequence[str]) -> Iterator[list[str]]:

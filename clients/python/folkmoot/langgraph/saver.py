@@ -1,9 +1,9 @@
-"""The checkpointer. States are serialized on the caller's thread, and the requests run in the loop of `runner`."""
+"""The checkpointer. States are serialized on the caller's thread."""
 
 import base64
 import json
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -23,7 +23,8 @@ from langgraph.checkpoint.base import id as ids
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.store.base import TTLConfig
 
-from ..runner import PerProcess, arun, iterate, run
+from ..drivers import run
+from ..runner import iterate
 from .connection import Connected, Source
 from .threads import Record, Threads, Values
 
@@ -65,16 +66,16 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         if ttl and not (minutes and minutes > 0):
             raise ValueError("`ttl` needs a number of minutes above 0, such as {'default_ttl': 24 * 60}")
         self._ttl, self._renews = (minutes or 0) * 60, bool(minutes) and given.get("refresh_on_read", True)
-        self._connect(nodes, options)
-        self._threads = PerProcess(lambda: Threads(self._inner(), collection, durability))
+        self._threads = threads = self._connect(nodes, options, lambda it: Threads(it, collection, durability))
         if minutes:
-            self._sweep_every(given.get("sweep_interval_minutes", min(minutes, SWEEP_MINUTES_MAX)), self._sweep)
+            interval = given.get("sweep_interval_minutes", min(minutes, SWEEP_MINUTES_MAX))
+            self._sweep_every(interval, lambda: threads().sweep(minutes * 60))
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return self._decode(loaded) if (loaded := run(lambda: self._get(config))) else None
+        return self._decode(loaded) if (loaded := run(self._get(config))) else None
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return self._decode(loaded) if (loaded := await arun(lambda: self._get(config))) else None
+        return self._decode(loaded) if (loaded := await self._arun(lambda: self._get(config))) else None
 
     def list(
         self,
@@ -95,7 +96,7 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
         found = self._find(config, filter, before, limit)
-        while loaded := await arun(lambda: anext(found, None)):
+        while loaded := await self._arun(lambda: anext(found, None)):
             yield self._decode(loaded)
 
     def put(
@@ -105,7 +106,7 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        run(self._put(config, checkpoint, metadata))
+        run(self._put(config, checkpoint, metadata)())
         return _config({**_key(config), "id": checkpoint["id"]})
 
     async def aput(
@@ -115,20 +116,20 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        await arun(self._put(config, checkpoint, metadata))
+        await self._arun(self._put(config, checkpoint, metadata))
         return _config({**_key(config), "id": checkpoint["id"]})
 
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         if writes:
-            run(self._put_writes(config, writes, task_id, task_path))
+            run(self._put_writes(config, writes, task_id, task_path)())
 
     async def aput_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         if writes:
-            await arun(self._put_writes(config, writes, task_id, task_path))
+            await self._arun(self._put_writes(config, writes, task_id, task_path))
 
     def delete_thread(self, thread_id: str) -> None:
         self.prune([thread_id], strategy="delete")
@@ -138,17 +139,17 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """`keep_latest` keeps the newest checkpoint of the graph, and of each subgraph that can still continue."""
-        run(lambda: self._prune(thread_ids, strategy))
+        run(self._prune(thread_ids, strategy))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        await arun(lambda: self._prune(thread_ids, strategy))
+        await self._arun(lambda: self._prune(thread_ids, strategy))
 
     def sweep_ttl(self) -> int:
         """Deletes the expired threads, and returns their number. A thread stays while an absent host may use it."""
-        return run(self._sweep)
+        return run(self._sweep())
 
     async def asweep_ttl(self) -> int:
-        return await arun(self._sweep)
+        return await self._arun(self._sweep)
 
     async def _sweep(self) -> int:
         if not self._ttl:
@@ -201,7 +202,7 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         filter: Mapping[str, Any] | None,
         before: RunnableConfig | None,
         limit: int | None,
-    ) -> AsyncIterator[Loaded]:
+    ) -> AsyncGenerator[Loaded, None]:
         threads, count, page = self._threads(), 0, 100 if filter else min(limit or 100, 100)
         if limit is not None and limit <= 0:
             return

@@ -2,7 +2,8 @@
 
 import asyncio
 import copy
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from langgraph.store.base import (
@@ -22,7 +23,7 @@ from langgraph.store.base import (
 )
 
 from ..documents import pack
-from ..runner import PerProcess, arun, run
+from ..drivers import BLOCKING, Flag, run
 from . import layout
 from .connection import Connected, Source
 from .items import Found, Items
@@ -54,11 +55,10 @@ class FolkmootStore(Connected, BaseStore):
     ) -> None:
         self.index_config, self.ttl_config = index, ttl
         self.embeddings = ensure_embeddings(index.get("embed")) if index else None
-        self._connect(nodes, options)
-        self._items = PerProcess(lambda: Items(self._inner(), collection))
+        self._items = items = self._connect(nodes, options, lambda it: Items(it, collection))
         self._waiting: dict[asyncio.AbstractEventLoop, dict[_Batch, asyncio.Future[Sequence[Result]]]] = {}
         self._senders: set[asyncio.Task[Any]] = set()
-        self._sweep_every((ttl or {}).get("sweep_interval_minutes"), lambda: self._items().sweep())
+        self._sweep_every((ttl or {}).get("sweep_interval_minutes"), lambda: items().sweep())
 
     def batch(self, ops: Iterable[Op]) -> list[Result]:
         """All reads see the state before the writes. If an item has several writes, the last one counts."""
@@ -67,7 +67,7 @@ class FolkmootStore(Connected, BaseStore):
             documents = self.embeddings.embed_documents(list(batch.texts)) if batch.texts else []
             queries = {query: self.embeddings.embed_query(query) for query in batch.queries}
             batch.set_vectors(dict(zip(batch.texts, documents, strict=True)), queries)
-        run(lambda: self._run_all([batch]))
+        run(self._run_all([batch]))
         if batch.error:
             raise batch.error
         return list(batch.results)
@@ -82,10 +82,10 @@ class FolkmootStore(Connected, BaseStore):
 
     def sweep_ttl(self) -> int:
         """Deletes the expired items, and returns their number. Reads never return an expired item."""
-        return run(self._items().sweep)
+        return run(self._items().sweep())
 
     async def asweep_ttl(self) -> int:
-        return await arun(self._items().sweep)
+        return await self._arun(self._items().sweep)
 
     def _send_waiting(self, loop: asyncio.AbstractEventLoop) -> None:
         calls = {batch: result for batch, result in self._waiting.pop(loop).items() if not result.done()}
@@ -111,7 +111,7 @@ class FolkmootStore(Connected, BaseStore):
             of_queries = dict(zip(queries, await asyncio.gather(*map(self.embeddings.aembed_query, queries))))
             for batch in batches:
                 batch.set_vectors(of_texts, of_queries)
-        await arun(lambda: self._run_all(batches))
+        await self._arun(lambda: self._run_all(batches))
 
     async def _run_all(self, batches: list["_Batch"]) -> None:
         """Gives each batch its results or its error."""
@@ -120,11 +120,18 @@ class FolkmootStore(Connected, BaseStore):
         batches = [batch for batch in batches if not batch.is_one_put and not batch.error]
         for op in (op for batch in batches for op in batch.ops if isinstance(op, GetOp)):
             gets.setdefault(tuple(op.namespace), []).append(op)
-        got = {namespace: asyncio.create_task(items.get(namespace, ops)) for namespace, ops in gets.items()}
-        others = asyncio.gather(*got.values(), *(batch.run(items, got) for batch in batches), return_exceptions=True)
+        got = {namespace: Flag[dict[str, Found]]() for namespace in gets}
+
+        async def get(namespace: tuple[str, ...]) -> None:
+            try:
+                got[namespace].set(await items.get(namespace, gets[namespace]))
+            except Exception as error:
+                got[namespace].set(error=error)
+
+        await BLOCKING.gather(partial(get, it) for it in gets)
+        await BLOCKING.gather(partial(it.run, items, got) for it in batches)
         for batch, error in zip(puts, await items.write_each([batch.writes()[0] for batch in puts])):
             batch.error = error
-        await others
 
 
 class _Batch:
@@ -162,13 +169,13 @@ class _Batch:
         except ValueError as error:
             self.error = error
 
-    async def run(self, items: Items, got: Mapping[tuple[str, ...], Awaitable[dict[str, Found]]]) -> None:
+    async def run(self, items: Items, got: Mapping[tuple[str, ...], Flag[dict[str, Found]]]) -> None:
         self.results = results = list[Result]()
         try:
             for op in self.ops:
                 if isinstance(op, GetOp):
                     # Several callers can get the same document, and each may change its value.
-                    found = copy.deepcopy((await got[tuple(op.namespace)]).get(op.key))
+                    found = copy.deepcopy(got[tuple(op.namespace)].result().get(op.key))
                     results.append(Item(**layout.arguments_of(found)) if found else None)
                 elif isinstance(op, SearchOp):
                     results.append(await items.search(op, self._of_query.get(op.query or "")))

@@ -11,13 +11,13 @@ A record is written after its chunks, and deleted before them. Every node applie
 shares chunks only with its parent. So a prune, which keeps the newest checkpoint, cannot harm a running graph.
 """
 
-import asyncio
 import base64
 import hashlib
 import json
 import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from .. import batches
@@ -25,7 +25,7 @@ from ..client import AsyncClient
 from ..errors import FolkmootError, Refused
 from ..request import segment
 from ..resources import pages
-from ..retry import log
+from ..session import log
 from .connection import Writer, lag_of
 from .layout import part, renewal
 
@@ -86,7 +86,7 @@ class Threads:
         for name in names or record["values"]:
             type, content = record["values"][name]
             texts = [content] if isinstance(content, str) else await self._read_chunks(record, content)
-            values[name] = type, await asyncio.to_thread(_unpack, texts) if len(texts) > 1 else _unpack(texts)
+            values[name] = type, _unpack(texts)
         return values
 
     async def delete(self, thread: str) -> None:
@@ -176,28 +176,19 @@ class Threads:
 
     async def _put(self, field: str, record: Record, documents: Mapping[str, Values], shared: Iterable[str]) -> None:
         packer = _Packer(_inverted(record["id"]), shared)
-
-        def pack() -> dict[str, str]:
-            return {id: json.dumps({**record, "values": packer.pack(values)}) for id, values in documents.items()}
-
-        # This event loop also renews leases, so it must not compress megabytes.
-        is_large = sum(len(data) for values in documents.values() for _, data in values.values()) > CHUNK_BYTES
-        texts = await asyncio.to_thread(pack) if is_large else pack()
+        texts = {id: json.dumps({**record, "values": packer.pack(values)}) for id, values in documents.items()}
         chunks = [[self._write(_folder("b", record) + name, {"chunk": text})] for name, text in packer.new.items()]
         records = [self._write(id, {field: text, "used_at": time.time()}) for id, text in texts.items()]
         await self._writer.write([*chunks, records], self._durability)
 
     async def _read_chunks(self, record: Record, names: Sequence[str]) -> list[str]:
-        folder, texts = f"{self._collection}/{_folder('b', record)}", []
-        for at in range(0, len(names), READS_MAX):
-            for chunk in await asyncio.gather(*(self._client.get(folder + it) for it in names[at : at + READS_MAX])):
-                if not chunk:
-                    raise FolkmootError(
-                        f"a part of the checkpoint {record['id']} of the thread {record['thread']} was deleted or "
-                        "pruned meanwhile: continue from another checkpoint"
-                    )
-                texts.append(chunk.fields["chunk"])
-        return texts
+        reads = [partial(self._client.get, f"{self._collection}/{_folder('b', record)}{it}") for it in names]
+        if not all(chunks := await self._client._nodes.driver.gather(reads, READS_MAX)):
+            raise FolkmootError(
+                f"a part of the checkpoint {record['id']} of the thread {record['thread']} was deleted or "
+                "pruned meanwhile: continue from another checkpoint"
+            )
+        return [it.fields["chunk"] for it in chunks if it]
 
     async def _delete(self, ids: Iterable[str], durability: str | None) -> None:
         ids = sorted(ids, key=lambda id: "cwbr".find(id.split("/")[1]))

@@ -1,0 +1,69 @@
+"""Waits for the end of tasks. The node does the waiting, and many callers share one request."""
+
+from typing import Any
+
+from .drivers import Flag
+from .errors import FolkmootError, Refused, is_temporary
+from .nodes import Nodes
+from .request import Request
+
+# A node takes 1,000 ids. Threads that come at the same moment can exceed this limit a little.
+WAITERS_MAX = 900
+# After a change of the waiters, the next request is short, and nothing drops it. So a stream of changes starves nobody.
+SHORT, LONG = 0.05, 30.0
+
+
+class Results:
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes, self._groups = nodes, list[_Group]()
+
+    async def wait(self, id: str, seconds: float) -> Any:
+        """Returns the finished task. Returns None after `seconds`, and sometimes earlier."""
+        task, self._groups = Flag[Any](), [it for it in self._groups if not it.job]
+        shared = next((it for it in self._groups if len(it.waiters) < WAITERS_MAX), None)
+        group = shared or _Group(self._nodes)
+        try:
+            group.waiters[task] = id
+            group.changed.set()
+            if not shared:
+                group.job = self._nodes.driver.spawn(group.serve, is_lasting=True)
+                self._groups.append(group)
+            if await self._nodes.driver.wait(task, group.job, seconds=seconds):
+                return (task or group.job).result()
+        finally:
+            group.waiters.pop(task, None)
+            if not group.waiters:
+                group.changed.set()
+
+
+class _Group:
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes, self.waiters, self.changed, self.job = nodes, dict[Flag[Any], str](), Flag[None](), Flag[Any]()
+
+    async def serve(self) -> None:
+        nodes, retry = self._nodes, self._nodes.retry()
+        while True:
+            is_short, self.changed = bool(self.changed), Flag()
+            if not (waiters := {task: id for task, id in self.waiters.copy().items() if not task}):
+                return
+            try:
+                with nodes.driver.until(*[] if is_short else [self.changed]):
+                    await self._ask(waiters, min(SHORT if is_short else LONG, nodes.timeout / 2))
+            except FolkmootError as error:
+                # A node of version 0.3 cannot wait. Each caller then reads its task after this pause.
+                if isinstance(error, Refused) and error.status == 404:
+                    await nodes.driver.wait(nodes.closed, seconds=0.25)
+                    return
+                if not is_temporary(error) or nodes.closed:
+                    raise
+                await retry.after(error)
+
+    async def _ask(self, waiters: dict[Flag[Any], str], wait: float) -> None:
+        request = Request.of("POST", "/v1/results", {"ids": [*{*waiters.values()}], "wait_ms": round(wait * 1000)})
+        answer = (await self._nodes.ask(request, keeps_clock=True)).body
+        finished = {it["id"]: it for it in answer["items"]}
+        for task, id in waiters.items():
+            if id in finished:
+                task.set(finished[id])
+            elif problem := answer["refused"].get(id):
+                task.set(error=Refused(problem["status"], problem))
