@@ -11,6 +11,8 @@ from conftest import until
 
 import folkmoot
 
+PACKAGE = f"{folkmoot.__path__[0]}/.."
+
 
 @pytest.mark.parametrize("name", [name for name in folkmoot.__all__ if name.startswith("Async")])
 def test_both_forms_have_the_same_methods(name: str) -> None:
@@ -89,4 +91,57 @@ client = folkmoot.connect(sys.argv[1])
 threading.Thread(target=lambda: threading.main_thread().join() or print(client.get("late/a"))).start()
 """
     command = [sys.executable, "-c", script, nodes[0].replace("127.0.0.1", "localhost")]
-    assert subprocess.check_output(command, cwd=f"{folkmoot.__path__[0]}/..", timeout=60) == b"None\n"
+    assert subprocess.check_output(command, cwd=PACKAGE, timeout=60) == b"None\n"
+
+
+@pytest.mark.parametrize("threads", [0, 2])
+def test_a_signal_handler_can_use_the_client_at_any_moment(nodes: list[str], threads: int) -> None:
+    script = """
+import folkmoot, random, signal, sys, threading
+client, name, counted, signals = folkmoot.connect(sys.argv[1]), f"signalled/{sys.argv[2]}", [], 0
+def count(*_):
+    counted.append(client.patch(name, [{"field": "n", "incr": 1}], upsert=True, durability="memory"))
+def handle(*_):
+    global signals
+    [count, client.flush, count, lambda: client.lock(name).run(count)][signals % 4]()
+    if (signals := signals + 1) < 150:
+        signal.setitimer(signal.ITIMER_REAL, random.uniform(0.0001, 0.004))
+def repeat():
+    while signals < 150:
+        count()
+others = [threading.Thread(target=repeat) for _ in range(int(sys.argv[2]))]
+[it.start() for it in others]
+signal.signal(signal.SIGALRM, handle)
+handle()
+repeat()
+[it.join() for it in others]
+assert client.get(name).fields == {"n": len(counted)}
+"""
+    subprocess.check_call([sys.executable, "-c", script, nodes[0], str(threads)], cwd=PACKAGE, timeout=120)
+
+
+def test_a_nested_lock_does_not_wait_for_itself(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with folkmoot.connect(nodes) as client, client.lock("nested"), asyncio.timeout(60):
+            with pytest.raises(RuntimeError, match="already"):
+                await client.lock("nested").run(asyncio.sleep)
+
+    asyncio.run(main())
+    with folkmoot.connect(nodes) as client, client.lock("nested"), client.lock("between"):
+        for inner in (client, folkmoot.connect(nodes)):
+            with pytest.raises(RuntimeError, match="already"), inner.lock("nested"):
+                pass
+
+
+def test_threads_wait_for_room_in_the_queue(nodes: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("folkmoot.writes.BYTES_MAX", 2_500)
+    with folkmoot.connect(nodes) as client, ThreadPoolExecutor(16) as threads:
+        list(threads.map(lambda n: client.put(f"roomy/{n}", {"text": "x" * 1_000}), range(64)))
+        assert len(list(client.find("roomy"))) == 64
+
+
+def test_a_block_can_end_on_another_thread(nodes: list[str]) -> None:
+    with folkmoot.connect(nodes) as client, ThreadPoolExecutor() as threads:
+        token = threads.submit((lock := client.lock("moved")).__enter__).result()
+        lock.__exit__(None, None, None)
+        assert lock.run(int, wait=0) > token

@@ -57,6 +57,7 @@ def visit(n):
     with node.lock("l"):
         assert node.get(f"notes/{n}")
 gevent.joinall([gevent.spawn(visit, n) for n in range(8)], raise_error=True)
+assert not sys.modules["asyncio"]._get_running_loop()
 node.close()
 """
 WEB = """
@@ -294,3 +295,12 @@ def test_gevent_may_patch_after_the_import(tmp_path: Path) -> None:
             assert program.wait(60) == 0
         finally:
             program.kill()
+
+
+def test_a_node_that_joins_through_a_file_does_not_vote_either(tmp_path: Path) -> None:
+    with folkmoot.start(tmp_path / "a") as first:
+        first.put("notes/a", {})
+        (file := tmp_path / "join").touch(0o600)
+        file.write_text(first.invite())
+        with folkmoot.start(tmp_path / "b", join_file=file) as second:
+            assert second.get("notes/a") and "--vote=off" in flags(second)

@@ -304,3 +304,31 @@ def test_workers_are_found_by_the_labels_that_they_registered(nodes: list[str]) 
         client.workers.register("near", labels=(labels := {"zone": "eu", "disk": "ssd"}))
         client.workers.register("far", labels={"zone": "us", "disk": "ssd"})
         assert [it["id"] for it in client.workers.find(labels=labels)] == ["near"]
+
+
+@pytest.mark.parametrize("command", ["kill $PPID $$", "(sleep 0.1; kill $PPID) & kill $$"])
+def test_a_signal_that_also_ends_the_subprocess_fails_no_attempt(nodes: list[str], command: str) -> None:
+    script = f"""
+import subprocess
+folkmoot.connect(sys.argv[1]).queue(sys.argv[2]).work(lambda _: subprocess.check_call({command!r}, shell=True))
+"""
+    task, _ = terminated(script, nodes[0], uuid.uuid4().hex)
+    assert (task["state"], task["attempt"]) == ("pending", 0)
+
+
+def test_waits_share_their_requests_also_for_tasks_that_come_later(nodes: list[str], requests: list[str]) -> None:
+    async def main() -> None:
+        async with AsyncClient(nodes[0]) as client, asyncio.timeout(60):
+            waits = [asyncio.create_task(client.tasks.result(f"later-{n}")) for n in range(1_000)]
+            assert not (await asyncio.wait(waits, timeout=1))[0]
+            # Two groups each send a short request and a long one.
+            assert len(requests) <= 4
+            await client.request("POST", "/v1/tasks/later-7", {"payload": None})
+            await client.tasks.cancel("later-7")
+            with pytest.raises(folkmoot.TaskFailed):
+                await waits.pop(7)
+            assert all([it.cancel() for it in waits])
+            with pytest.raises(folkmoot.TimedOut, match="the id may be wrong"):
+                await client.tasks.result("never", wait=0.1)
+
+    asyncio.run(main())
