@@ -28,6 +28,12 @@ async function cancelled(ms, take) {
   );
 }
 
+/** Reads a number, and queues the write of the next one. */
+async function count(id) {
+  const { fields } = await client.get(`turns/${id}`);
+  void client.put(`turns/${id}`, { n: fields.n + 1 });
+}
+
 const verbs = {
   open({ nodes, token, ca_file, queue_max, failover_wait_ms, timeout_ms, first_ms, max_ms }) {
     const backoff = { firstMs: first_ms, maxMs: max_ms };
@@ -35,9 +41,14 @@ const verbs = {
     client = new fm.Client({ nodes, token, caFile: ca_file, queueMax: queue_max, onWarning() {}, ...times });
   },
   put: ({ name, fields, priority }) => client.put(name, fields, { priority }),
-  patch: ({ name, patch, upsert, if_match }) => client.patch(name, patch, { upsert, ifMatch: if_match }),
+  create: ({ name, fields }) => client.create(name, fields),
+  update: ({ name, field }) => client.update(name, (fields) => fields[field]++),
+  patch: ({ name, patch, upsert, if_match, durability }) =>
+    client.patch(name, patch, { upsert, ifMatch: if_match, durability }),
+  count: ({ name }) =>
+    client.lock(name).run((_token, _signal, grant) => count(name).then(() => grant.writesMayBeMissing)),
   delete: ({ name }) => client.delete(name),
-  get: ({ name, at }) => client.get(name, { at }),
+  get: ({ name, at, consistency }) => client.get(name, { at, consistency }),
   write: ({ method, path, body }) => client.write(method, path, { body }),
   request: ({ method, path }) => client.request(method, path),
   queued: () => client.queued,
@@ -75,6 +86,7 @@ const verbs = {
         say(n, { event: "stopped" });
         return;
       }
+      if (task.payload === "count") await count(queue);
       if (task.payload === "slow") await sleep(1_000);
       return task.payload === "large" ? "x".repeat(2 << 20) : "returned";
     }

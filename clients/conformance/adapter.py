@@ -56,11 +56,20 @@ def options_of(args: dict[str, Any]) -> dict[str, Any]:
     return {**args, **waits, "backoff": backoff}
 
 
+async def count(id: str) -> None:
+    """Reads a number, and queues the write of the next one."""
+    document = await client.get(f"turns/{id}")
+    assert document
+    _ = client.put(f"turns/{id}", {"n": document.fields["n"] + 1})
+
+
 async def work(n: int, queue: str, lease_ms: int, is_main: bool = False) -> None:
     async def handle(task: fm.AsyncTask) -> str:
         await task.progress(task.attempt)
         if task.payload == "raise":
             raise RuntimeError("raised")
+        if task.payload == "count":
+            await count(queue)
         if task.payload == "hang":
             try:
                 await asyncio.Event().wait()
@@ -94,8 +103,14 @@ async def run(n: int, do: str, **args: Any) -> Any:
     match do:
         case "open":
             client = fm.AsyncClient(**options_of(args))
-        case "put" | "patch" | "delete" | "write" | "request" | "flush" | "close":
+        case "put" | "create" | "patch" | "delete" | "write" | "request" | "flush" | "close":
             await getattr(client, do)(**args)
+        case "update":
+            return await client.update(args["name"], lambda it: it.update({args["field"]: it[args["field"]] + 1}))
+        case "count":
+            async with client.lock(args["name"]) as grant:
+                await count(args["name"])
+            return grant.writes_may_be_missing
         case "get":
             document = await client.get(**args)
             return document and {"fields": document.fields, "etag": document.etag}

@@ -28,11 +28,20 @@ def until_lease_ends() -> None:
             time.sleep(0.02)
 
 
+def count(id: str) -> None:
+    """Reads a number, and writes the next one."""
+    document = client.get(f"turns/{id}")
+    assert document
+    client.put(f"turns/{id}", {"n": document.fields["n"] + 1})
+
+
 def work(n: int, queue: str, lease_ms: int, is_main: bool = False) -> None:
     def handle(task: fm.Task) -> str:
         task.progress(task.attempt)
         if task.payload == "raise":
             raise RuntimeError("raised")
+        if task.payload == "count":
+            count(queue)
         if task.payload == "hang":
             until_lease_ends()
             say(n, event="stopped")
@@ -65,8 +74,14 @@ def run(n: int, do: str, **args: Any) -> Any:
     match do:
         case "open":
             client = fm.connect(**options_of(args), write_wait=math.inf)
-        case "put" | "patch" | "delete" | "write" | "request" | "flush" | "close":
+        case "put" | "create" | "patch" | "delete" | "write" | "request" | "flush" | "close":
             getattr(client, do)(**args)
+        case "update":
+            return client.update(args["name"], lambda it: it.update({args["field"]: it[args["field"]] + 1}))
+        case "count":
+            with client.lock(args["name"]) as grant:
+                count(args["name"])
+            return grant.writes_may_be_missing
         case "get":
             document = client.get(**args)
             return document and {"fields": document.fields, "etag": document.etag}

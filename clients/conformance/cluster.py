@@ -89,6 +89,9 @@ class Node:
         items = (await self.ask("GET", f"/v1/docs/{collection}?limit=1000")).get("items", [])
         return {it["id"]: it["fields"] | ({"siblings": it["siblings"]} if it["siblings"] else {}) for it in items}
 
+    async def has_quorum(self) -> Any:
+        return (await self.ask("GET", "/v1/voters"))["quorum"]
+
     async def inbox(self, name: str, group: str) -> Any:
         return (await self.ask("GET", f"/v1/inboxes/{name}?groups={group}")).get("items")
 

@@ -17,6 +17,7 @@ from pathlib import Path
 import events
 import manual
 import scenes
+import sharing
 import tools
 from cluster import Cluster
 from driver import Driver
@@ -60,6 +61,7 @@ async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitSta
 
     await asyncio.gather(manual.check(cluster, found), *map(play, clients))
     await scenes.conflicts(cluster, [client for client in clients if client.name != "rust"])
+    await sharing.check(cluster, clients)
     await events.full_node(cluster, clients)
     await scenes.lagging_node(cluster, clients)
     await scenes.lost_node(cluster, clients)
