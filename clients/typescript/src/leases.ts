@@ -84,7 +84,8 @@ export class Lease {
   private call(method: string, totalMs: number, members: object, signal?: AbortSignal) {
     // Limit each attempt and each pause, so that there is time for further attempts.
     const timeoutMs = Math.min(this.nodes.timeoutMs, DECISION_MS, Math.max(totalMs / 4, 1_000));
-    const call = request(method, this.path, { body: { token: this.token, ...members }, headers: this.handover?.headers });
+    const headers = this.handover?.headers;
+    const call = request(method, this.path, { body: { token: this.token, ...members }, headers });
     return this.nodes.insist(call, timeoutMs, signal, totalMs, this.lengthMs / 10);
   }
 
