@@ -8,8 +8,8 @@ from pathlib import Path
 LINKS_MAX = 40
 
 
-def check_path(path: Path) -> None:
-    """Checks the parts of an absolute path that exist, and the targets of its links."""
+def check_path(path: Path) -> Path:
+    """Checks the parts of an absolute path that exist, and the targets of its links. Returns it without links."""
     trusted, is_shared, links = {0, os.geteuid()}, False, 0
     at, rest = Path(), list(path.parts)
     while rest and links <= LINKS_MAX and os.path.lexists(at := at / rest.pop(0)):
@@ -22,6 +22,9 @@ def check_path(path: Path) -> None:
             if file.st_mode & 0o1002 == 0o002 and not (file.st_uid == 0 and at.is_mount()):
                 raise PermissionError(f"every user can replace the files in {at}: run `chmod o-w {at}`")
             is_shared |= bool(file.st_mode & 0o022)
+    if path.is_symlink() and (file := path.lstat()).st_uid not in (0, os.geteuid()):
+        raise _foreign(path, file)
+    return Path(os.path.normpath(at.joinpath(*rest)))
 
 
 def secure(directory: Path) -> None:
@@ -33,7 +36,7 @@ def secure(directory: Path) -> None:
         raise PermissionError(f"all users share {directory}: choose a new directory inside it")
     if file.st_uid == os.geteuid() and file.st_mode & 0o022 == 0o020:
         directory.chmod(file.st_mode & 0o7757)
-    for path in (directory, *directory.iterdir()):
+    for path in directory.iterdir():
         with suppress(FileNotFoundError):
             if (file := path.lstat()).st_uid not in trusted:
                 raise _foreign(path, file)

@@ -52,7 +52,10 @@ class Process:
     def __init__(self, directory: Path, join: Sequence[str], settings: Mapping[str, Setting]) -> None:
         """Returns when the API accepts requests."""
         # The folder of a release may have a link to the directory, and is deleted while the node still runs.
-        self._path, directory = directory, Path(os.path.realpath(directory))
+        try:
+            directory = check_path(directory)
+        except OSError as error:
+            raise StartError(f"cannot start a node in {directory}: {error}") from None
         self.directory, self.log, self._log_start, self._join = directory, directory / "node.log", 0, join
         self._given: dict[str, Any] = {name: value for name, value in settings.items() if value is not None}
         self._user, self._is_stopped = User(directory), False
@@ -116,7 +119,6 @@ class Process:
 
     def _attach(self) -> None:
         try:
-            check_path(self._path)
             check_path(self.directory)
             for missing in [it for it in (*reversed(self.directory.parents), self.directory) if not it.exists()]:
                 missing.mkdir(0o700, exist_ok=True)
