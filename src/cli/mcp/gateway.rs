@@ -1,6 +1,8 @@
 //! Sends the requests of the tools to a node.
 
-use folkmoot_client::{Answer, Body, Client, RequestOptions, Watch, WatchError, WatchOptions};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use folkmoot_client::{Answer, Body, Client, Method, RequestOptions, Watch, WatchError, WatchOptions};
 use folkmoot_node::SessionToken;
 use folkmoot_server::mcp::{Events, Failure, Gateway, Reply, Request, WatchStep};
 use folkmoot_terminal::api::ApiArg;
@@ -25,6 +27,8 @@ pub(super) struct OverHttp {
     /// The clock of the last answer. MCP clients do not send it back, but the next request may go to another node. It
     /// stays empty for the local node, which has all writes of this process.
     clock: Mutex<SessionToken>,
+    /// True if the clock was given up, and no release has said so yet.
+    has_gap: AtomicBool,
     /// Becomes true when the MCP client closes stdin.
     closed: watch::Receiver<bool>,
 }
@@ -34,7 +38,15 @@ impl OverHttp {
     pub async fn connect(api: ApiArg, closed: watch::Receiver<bool>, output: Output) -> Result<Self, Error> {
         let is_local = !api.names_node();
         let client = if is_local { launch::connect(&api, output).await? } else { api.client()? };
-        Ok(Self { api, output, is_local, client: Mutex::new(client), clock: Mutex::default(), closed })
+        Ok(Self {
+            api,
+            output,
+            is_local,
+            client: Mutex::new(client),
+            clock: Mutex::default(),
+            has_gap: false.into(),
+            closed,
+        })
     }
 
     /// Runs `request`. If it cannot connect to the local node, starts that node and runs `request` again.
@@ -80,18 +92,35 @@ impl OverHttp {
     }
 }
 
+/// True if the request passes the agent's writes to the next holder of a lock or task.
+fn ends_lease(Request { method, path, .. }: &Request) -> bool {
+    match path.strip_prefix("/v1/tasks/") {
+        Some(rest) => rest.ends_with("/complete") || rest.ends_with("/fail"),
+        None => *method == Method::DELETE && path.starts_with("/v1/locks/"),
+    }
+}
+
 impl Gateway for OverHttp {
     fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, Failure>> {
         Box::pin(async move {
             let (seen, mut warning) = (self.clock.lock().clone(), None);
-            let mut outcome = self.exchange(&request, &seen).await;
+            let (mut sent, tells_gap) = (seen.clone(), ends_lease(&request) && self.has_gap.load(Ordering::Relaxed));
+            if tells_gap {
+                sent.merge(&SessionToken::INCOMPLETE);
+            }
+            let mut outcome = self.exchange(&request, &sent).await;
             // The node with the missing writes may never return. The agent must still be able to work.
             if !seen.is_empty() && outcome.as_ref().is_err_and(|failure| failure.is("behind")) {
+                self.has_gap.store(true, Ordering::Relaxed);
                 warning = Some(BEHIND.to_owned());
                 outcome = self.exchange(&request, &SessionToken::default()).await;
             }
             let Answer { clock, etag, body, warning: of_node, .. } = outcome?;
-            let clock: SessionToken = clock.and_then(|clock| clock.parse().ok()).unwrap_or_default();
+            let mut clock: SessionToken = clock.and_then(|clock| clock.parse().ok()).unwrap_or_default();
+            if tells_gap {
+                self.has_gap.store(false, Ordering::Relaxed);
+                clock.dropped = seen.dropped();
+            }
             if !self.is_local {
                 self.remember(&seen, &clock);
             }

@@ -61,3 +61,13 @@ async fn an_error_advises_no_command_and_no_header() {
         assert!(!wrong.iter().any(|it| said.contains(it)), "{said}");
     }
 }
+
+#[tokio::test]
+async fn an_agent_is_warned_if_the_last_holder_of_its_lock_has_died() {
+    let cluster = Cluster::voting(1).await;
+    let acquire = json!({ "name": "l", "holder": "ada", "lease_seconds": 1, "wait_seconds": 30 });
+    for is_warned in [false, true] {
+        let answer = post(&cluster[0].http, &[], request("acquire_lock", acquire.clone())).await.ok();
+        assert_eq!(answer.to_string().contains("writes may be missing"), is_warned, "{answer}");
+    }
+}
