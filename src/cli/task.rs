@@ -210,6 +210,9 @@ async fn finished(client: &Client, id: &str, wait: Millis) -> Result<Task, Error
                 nodes.pause().await;
                 continue;
             }
+            Err(folkmoot_client::Error::NoAnswer { api, cause, .. }) => {
+                return Err(folkmoot_client::Error::NoAnswer { api, cause, is_write: false }.into());
+            }
             answer => answer?,
         };
         if let Some(problem) = answer.refused.remove(id) {

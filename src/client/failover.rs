@@ -189,7 +189,7 @@ impl Failover {
 }
 
 /// Once `due` has passed, waits for `answer` only while the node answers health checks.
-async fn unless_frozen<T>(
+pub(super) async fn unless_frozen<T>(
     client: Client,
     due: Duration,
     answer: impl Future<Output = Result<T, Error>>,

@@ -17,6 +17,7 @@ use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use super::address::query;
 use super::connection::{Connection, failure, read_body, unless_silent};
 use super::error::{Error, Problem};
+use super::failover::unless_frozen;
 use super::target::Target;
 
 /// The default address of a node's API.
@@ -227,7 +228,9 @@ impl Client {
                 return self.get(&format!("{path}{}", query(&request))).await;
             }
             let body = Some(request).filter(|request| !request.is_null()).map(Body::json);
-            self.send(method, path, body, &RequestOptions::default()).await
+            let (wait, options) = (body.as_ref().map_or(Duration::ZERO, |body| body.wait), RequestOptions::default());
+            let answer = self.send(method, path, body, &options);
+            if wait.is_zero() { answer.await } else { unless_frozen(self.clone(), wait, answer).await }
         })
     }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::harness::{Cluster, Http, LIMIT};
+use crate::harness::{Cluster, Http, LIMIT, run};
 
 async fn create_cancelled(http: &Http, id: &str) {
     http.post(&format!("/v1/tasks/{id}"), json!({})).await.ok();
@@ -82,12 +82,15 @@ async fn a_lock_does_not_wait_for_itself() {
 }
 
 #[tokio::test]
-async fn the_wait_for_a_lock_ends_at_a_frozen_node() {
+async fn a_limited_wait_ends_at_a_frozen_node() {
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let nodes = Client::new(&frozen.local_addr().unwrap().to_string()).unwrap().failover();
     let options = LockOptions { wait: Duration::ZERO, ..LockOptions::of("ash") };
     let error = timeout(LIMIT, nodes.lock("a", &options, |_| async {})).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("it hangs"), "{error}");
+    let api = format!("--api=http://{}", frozen.local_addr().unwrap());
+    let ended = run(&["queue", "claim", "q", "--worker=ash", "--wait=1ms", &api], LIMIT).await;
+    assert!(ended.failed(3).contains("it hangs"));
 }
 
 #[tokio::test]
