@@ -157,9 +157,12 @@ class AsyncClient:
             before, parts = encode(fields := read.body["fields"]), _dicts_in(fields)
             new = await self._nodes.driver.result_of(change(fields))
             # A lambda that calls `setdefault` or `pop` returns a part of the document.
-            if isinstance(new, dict) and new and not any(new is it for it in parts + _dicts_in(fields)):
+            if isinstance(new, dict) and not any(new is it for it in parts + _dicts_in(fields)):
                 if encode(fields) != before:
                     raise TypeError("`change` has edited its argument, and returned other fields: do only one of these")
+                # This could be the default of a `pop`, and would remove everything.
+                if fields and fields.keys().isdisjoint(new):
+                    raise TypeError("`change` has returned none of the fields: edit its argument, and return nothing")
                 fields = new
             try:
                 etag = read.headers.get("etag") or read.body["etag"]

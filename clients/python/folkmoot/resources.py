@@ -26,7 +26,7 @@ class AsyncConflicts(Part):
     def find(
         self, *, collection: str | None = None, status: str | None = None, severity: str | None = None
     ) -> AsyncGenerator[Object, None]:
-        """Yields each conflict with its `id`, `document`, `field` and `siblings`."""
+        """Yields each conflict with its `id`, `document` and `siblings`. A conflict in one field also has `field`."""
         return pages(self._ask, "/v1/conflicts", {"collection": collection, "status": status, "severity": severity})
 
     async def get(self, id: str) -> Object:

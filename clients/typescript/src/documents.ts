@@ -88,7 +88,7 @@ export async function changed<F extends object>(fields: F, change: (fields: F) =
   const result = await change(fields);
   const isObject = (it: unknown): it is object => typeof it === "object" && it !== null;
   const hasResult = (it: unknown): boolean => it === result || (isObject(it) && Object.values(it).some(hasResult));
-  if (!isObject(result) || Array.isArray(result) || !Object.keys(result).length || hasResult(fields)) return fields;
+  if (!isObject(result) || Array.isArray(result) || hasResult(fields)) return fields;
   if (stringify(fields) === before) return result as F;
   throw new TypeError("the function of `update` has changed its argument, and returned another object: do only one");
 }
