@@ -372,7 +372,14 @@ impl Builder {
     }
 
     /// Opens the store, and starts the network and the node. Needs a tokio runtime.
-    pub async fn start(mut self) -> Result<Node, RunError> {
+    pub async fn start(self) -> Result<Node, RunError> {
+        match Box::pin(self.clone().start_once()).await {
+            Err(RunError::Forgotten) => Box::pin(self.start_once()).await,
+            started => started,
+        }
+    }
+
+    async fn start_once(mut self) -> Result<Node, RunError> {
         for address in &mut self.network.listen {
             *address = net::listen_address(address)?;
         }
@@ -520,6 +527,13 @@ impl Builder {
             inner.wait_until(WAIT, || inner.replica.read().cluster().is_some()).await;
         }
         node.wait_listening(self.network.listen.len().min(net::OWN_ADDRESSES_MAX)).await;
+        if known
+            && self.is_ephemeral()
+            && let Some(error) = members.forgotten_at_start().await
+        {
+            node.shutdown().await;
+            return Err(error);
+        }
         let store_dir = self.data_dir.filter(|_| self.store != StoreKind::Memory);
         members.watch_for_second_cluster(!known && !joins, &self.network.listen, store_dir);
         members.announce(String::new);

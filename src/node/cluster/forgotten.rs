@@ -5,6 +5,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::keys::{Ed25519, Keys};
@@ -41,6 +42,15 @@ pub(crate) async fn watch(members: Members, data_dir: Option<PathBuf>) {
 }
 
 impl Members {
+    /// Gives the members a moment to refuse this node, because the writes that it takes until then would never arrive.
+    pub(crate) async fn forgotten_at_start(&self) -> Option<RunError> {
+        const WAIT: Duration = Duration::from_secs(5);
+        let inner = &self.node.inner;
+        let is_forgotten = || inner.forgotten_by.get().is_some();
+        inner.wait_until(WAIT, || is_forgotten() || inner.replica.read().membership().has_caught_up()).await;
+        if is_forgotten() { Some(self.forgotten().await) } else { None }
+    }
+
     /// Returns when this node is forgotten, and can be started again.
     pub(super) async fn forgotten(&self) -> RunError {
         let mut noted = self.state.forgotten.subscribe();
