@@ -191,11 +191,13 @@ impl Driver {
     }
 
     /// An operator does what two alerts advise. A round takes as many hours as a member's clock is behind, and a
-    /// replica whose writes were discarded can count as away until its node is restarted.
+    /// replica whose writes were discarded can count as away until its node is restarted. The operator also finishes
+    /// an upgrade, because nobody is forgotten while the gate is closed.
     fn follow_alerts(&mut self) {
         for host in self.world.stayers() {
             self.world.hosts[host].clock.offset_ms = 0;
-            if self.world.hosts[host].replica().is_some_and(|replica| replica.check_unfenced().is_err()) {
+            let was_behind = std::mem::take(&mut self.world.hosts[host].is_behind);
+            if was_behind || self.world.hosts[host].replica().is_some_and(|replica| replica.check_unfenced().is_err()) {
                 self.stop(host, false);
                 self.start(host);
             }

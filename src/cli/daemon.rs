@@ -41,12 +41,14 @@ pub async fn run(
     mut config: Config,
     encryption_key: Option<Secret>,
     mut restore: Option<CheckpointSource>,
-    mut ready: impl FnMut(&Ready, &Node) + Send,
+    ready: impl FnOnce(&Ready, &Node) + Send,
     orders: watch::Receiver<Orders>,
 ) -> Result<(), RunError> {
+    let mut ready = Some(ready);
     loop {
+        let at_first = |line: &Ready, node: &Node| ready.take().into_iter().for_each(|ready| ready(line, node));
         let (once, bound) = (config.clone(), &mut config.settings.api);
-        match Box::pin(run_once(once, &encryption_key, restore.take(), &mut ready, orders.clone(), bound)).await {
+        match Box::pin(run_once(once, &encryption_key, restore.take(), at_first, orders.clone(), bound)).await {
             Err(RunError::Forgotten) => {}
             ended => return ended,
         }

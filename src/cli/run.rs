@@ -107,12 +107,10 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
             orders.send_modify(|orders| orders.stop = true);
         });
     }
-    let mut signals = Some(tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders)));
+    let signals = tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders));
     let on_ready = move |ready: &Ready, node: &Node| {
         // This task is older than the node, because a signal can arrive during the start.
-        if let Some(signals) = signals.take() {
-            node.data().supervisor().spawn("signals", Ends::WithNode, async { _ = signals.await });
-        }
+        node.data().supervisor().spawn("signals", Ends::WithNode, async { _ = signals.await });
         announce(ready, node, output);
     };
     let ended = daemon::run(config, key, restore, on_ready, received).await;

@@ -9,7 +9,6 @@ use folkmoot_core::document::Document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::forgetting::MARKS;
-use folkmoot_core::engine::members::gate::FEATURE_LEVEL;
 use folkmoot_core::engine::paxos::request::GUARD;
 use folkmoot_fleet::cache::Cache;
 use folkmoot_fleet::capacity::ESCROW;
@@ -19,8 +18,8 @@ use folkmoot_fleet::{messages, workers};
 
 use super::{Verdict, wrong};
 
-/// The size of the document of a member, of its host's worker, or of a fence that an operator has set.
-const BYTES_PER_DOCUMENT: usize = 1_536;
+/// What a start may leave unless its node is forgotten: its member's document, its host's worker and its fence.
+const BYTES_PER_START: usize = 2 << 10;
 /// The size of a mark for a single node.
 const BYTES_PER_MARK: usize = 128;
 
@@ -30,12 +29,10 @@ const BOUNDED: [&str; 3] = ["schemas", "invalidations", "repeats"];
 /// The manual promises that partition reports and notes about conflicts are gone after this time.
 const YEAR_MS: u64 = 365 * 86_400_000;
 
-/// True for the documents that stay. While an older version keeps the gate closed, nobody is forgotten.
+/// True for the documents that stay.
 fn is_about_member(replica: &Replica, name: &str) -> bool {
     let members = replica.members();
-    let stays = |node: NodeId| {
-        members.is_present(&node) || !members.is_ephemeral(&node) || !members.is_gate_open(FEATURE_LEVEL)
-    };
+    let stays = |node: NodeId| members.is_present(&node) || !members.is_ephemeral(&node);
     match name.split_once('/') {
         Some((workers::COLLECTION, id)) => workers::node_of(replica, id).is_some_and(stays),
         Some(("members", id)) => id.starts_with(MARKS) || id.parse().is_ok_and(stays),
@@ -70,9 +67,9 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
             let (values, visible) = (document.live_cells().count(), state.is_visible(name));
             return wrong("leftovers", format!("{name} stays, with {values} values (visible: {visible})"));
         }
-        let of_marks = BYTES_PER_MARK * (1 + replica.members().marks().by_node().len());
-        let most = |name: &str| if name.contains(MARKS) { of_marks } else { BYTES_PER_DOCUMENT };
-        let excess = documents().map(|(name, document)| document.bytes().saturating_sub(most(name))).sum();
+        let allowed = |node| if replica.members().is_forgotten(node) { BYTES_PER_MARK } else { BYTES_PER_START };
+        let most: usize = state.replica_table().iter().map(|(_, id)| allowed(&id.node)).sum();
+        let bytes: usize = documents().map(|(name, document)| name.len() + document.bytes()).sum();
         // The workload deletes capacities on which nodes still have rights.
         let has_limits = |name: &str| ballots.acceptor().guard(name).is_some_and(|it| it.fields.get(ESCROW).is_some());
         let of_members = |name: &str| is_about_member(replica, name) || has_limits(name);
@@ -83,7 +80,7 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
         let indexes = replica.indexes().iter().filter(|(of, _)| !state.collections().any(|(name, _)| name == *of));
         let counts = [
             ("tombstones", state.counts().tombstones),
-            ("bytes too many about members", excess),
+            ("bytes too many about members", bytes.saturating_sub(most)),
             (
                 "registers too many",
                 registers.count().saturating_sub(replica.config().limits.registers) * usize::from(frees_registers),

@@ -113,7 +113,9 @@ impl Rules<'_> {
         let records =
             records.filter(|cell| is_needless(document, *cell, table) && !is_awaited(document, *cell, table, absent));
         let marks = replica.members().marks().by_node();
-        let records = records.filter(|cell| !(self.rounds.may_lack_fold && may_cancel_fold(*cell, marks)));
+        // Like any edit, a fold loses against the deletion of its document.
+        let may_lack_fold = self.rounds.may_lack_fold && !leftovers::is_deleted(document);
+        let records = records.filter(|cell| !(may_lack_fold && may_cancel_fold(*cell, marks)));
         let (mut due, waiting): (Vec<_>, Vec<_>) = records.partition(is_old);
         self.has_waiting.set(self.has_waiting.get() || !waiting.is_empty());
         // After a long partition, the edit is old when the deletion arrives.

@@ -245,12 +245,12 @@ async fn a_forgotten_host_that_restarts_takes_no_write_under_its_old_id() {
     let mut cluster = Cluster::start(1).await;
     cluster.launch(cluster.next("sled").with("--ephemeral").with("--expire-after=5s").with("--forget-after=5s")).await;
     cluster.all_joined().await;
-    let (http, old) = (cluster[0].http.clone(), cluster[1].id().to_string());
+    let (http, old) = (cluster[0].http.clone(), cluster[1].id().to_owned());
     cluster[1].kill();
     let member = format!("/v1/docs/members/{old}");
     eventually("the member is forgotten", async || http.get(&member).await.status, |status| *status == 404).await;
     let again = cluster[1].launch.clone().start().await;
-    assert_ne!(again.id().to_string(), old);
+    assert_ne!(again.id(), old);
     eventually("it is ready", async || again.http.get("/readyz").await.status, |status| *status == 200).await;
     again.http.put("notes/first", json!({ "n": 1 })).await.ok();
     http.shows("/v1/docs/notes/first", |document| document["fields"]["n"] == 1).await;
