@@ -24,11 +24,14 @@ class Endpoint:
         self.url, self._prefix = url, quote(parts.path, safe="/%")
         # On this host, compression would only cost time.
         self._headers = {"host": host, "accept-encoding": "identity" if is_local(url) else "gzip", **headers}
+        self._lines = _lines(self._headers)
 
     def message(self, request: Request, clock: str | None = None) -> bytes:
         head, headers = f"{request.method} {self._prefix}{request.path} HTTP/1.1\r\n", request.headers
-        for name, value in (self._headers | headers if headers else self._headers).items():
-            head += f"{name}: {value}\r\n"
+        if self._headers.keys().isdisjoint(headers):
+            head += self._lines + _lines(headers) if headers else self._lines
+        else:
+            head += _lines(self._headers | headers)
         if clock is not None:
             head += f"folkmoot-clock: {clock}\r\n"
         if request.body or request.method != "GET":
@@ -64,6 +67,10 @@ class Connections:
         for idle in self.idle.copy().values():
             while unused := _take(idle):
                 unused.close()
+
+
+def _lines(headers: dict[str, str]) -> str:
+    return "\r\n".join(map(": ".join, headers.items())) + "\r\n"
 
 
 def _take(idle: list[Connection]) -> Connection | None:

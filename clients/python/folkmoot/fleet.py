@@ -57,7 +57,7 @@ class AsyncTasks(_Resource):
         deadline = monotonic() + (inf if wait is None else wait)
         while True:
             left = deadline - monotonic()
-            task = (left > 0 and await self._results.wait(id, left)) or await self._look(id)
+            task = (left > 0 and await self._results.wait(id, left)) or await self._look(id, bool(wait))
             if task.get("writes_may_be_missing"):
                 log.warning("writes of the task %s may be missing at this node", id)
             if task["state"] == "done":
@@ -67,10 +67,10 @@ class AsyncTasks(_Resource):
             if monotonic() >= deadline:
                 raise TimedOut(f"after {wait} s, the task {id} is still {task['state']}")
 
-    async def _look(self, id: str) -> Any:
+    async def _look(self, id: str, is_limit: bool) -> Any:
         nodes = self._writes.nodes
         task = nodes.driver.spawn(lambda: self._ask("GET", f"{self._PATH}/{segment(id)}"))
-        if not await nodes.within(0, task):
+        if not await nodes.within(0, task, is_limit=is_limit):
             return {"state": "unknown, because no node answers"}
         if isinstance(task.error, Refused) and task.error.code == "not-found":
             return {"state": "unknown to the node: the id may be wrong, or the task may have expired"}

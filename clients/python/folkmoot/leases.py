@@ -51,6 +51,8 @@ class Holding(Generic[G]):
     ) -> None:
         self._nodes, self._acquire, self._keep, self._stop, self._pid = nodes, acquire, keep, stop, os.getpid()
         self.grant, self.ready, self.left, self._job = Flag[G](), Flag[None](), Flag[None](), Flag[None]()
+        # A caller that leaves without a grant waits this long for the withdrawal of its request.
+        self.undo_wait = WITHDRAWAL_WAIT
 
     async def run(self, use: Callable[[G], Awaitable[T]], wait: float = inf) -> T:
         try:
@@ -64,6 +66,7 @@ class Holding(Generic[G]):
     async def enter(self, wait: float) -> G:
         self._job = self._nodes.hold(self._serve)
         if not await self._nodes.within(wait, self.ready, self._job):
+            self.undo_wait = 0
             raise Unavailable(f"no node has decided within {wait} s (`wait`): check the nodes with `folkmoot status`")
         if not self.grant:
             raise self._job.error or Unavailable("the client is closing")
@@ -73,9 +76,9 @@ class Holding(Generic[G]):
         # The grant belongs to the parent of a forked process.
         if self._pid == os.getpid():
             self.left.set()
-            await self._nodes.driver.wait(self._job, seconds=patience if self.grant else WITHDRAWAL_WAIT)
+            await self._nodes.driver.wait(self._job, seconds=patience if self.grant else self.undo_wait)
             if not self.grant:
-                await self._nodes.settle(WITHDRAWAL_WAIT)
+                await self._nodes.settle(self.undo_wait)
             elif patience == inf:
                 self._job.result()
 

@@ -11,6 +11,7 @@ from .arguments import checked
 from .blocking import Client
 from .client import AsyncClient
 from .errors import FolkmootError, Refused, StartError, Unavailable
+from .nodes import OVERDUE_TIMEOUT, PROBE_TIMEOUT
 from .process import LEFT_FILE, Process, Setting
 from .runner import blocking
 from .target import Target
@@ -49,7 +50,9 @@ class _Attributes:
 
     @property
     def id(self) -> str:
-        """The id of the node in its cluster."""
+        """The id of the node in its cluster. It changes if the cluster has forgotten the node, which then rejoins."""
+        with suppress(FolkmootError), Client(Target([self.address]), timeout=PROBE_TIMEOUT) as client:
+            self._process.id = client.request("GET", "/v1/cluster")["node"]
         return self._process.id
 
     @property
@@ -115,7 +118,7 @@ def _await_ready(process: Process, seconds: float) -> None:
         if not process.has_node():
             raise StartError(f"the node in {process.directory} has stopped: {process.last_error()}")
         if time.monotonic() > deadline:
-            with suppress(FolkmootError), Client(Target([process.address]), timeout=1) as client:
+            with suppress(FolkmootError), Client(Target([process.address]), timeout=OVERDUE_TIMEOUT) as client:
                 seeds: list[dict[str, Any]] = client.request("GET", "/v1/cluster").get("joining", [])
                 reasons += [f"{it['address']}: {it['last_error']}" for it in seeds if it.get("last_error")]
             raise StartError(f"the node is not ready after {seconds} s (`wait`): {'; '.join(reasons)}")
@@ -124,7 +127,7 @@ def _await_ready(process: Process, seconds: float) -> None:
 
 def _unready(address: str, seconds: float) -> list[str]:
     try:
-        with Client(Target([address]), timeout=max(seconds, 2)) as client:
+        with Client(Target([address]), timeout=max(seconds, OVERDUE_TIMEOUT)) as client:
             client.request("GET", "/readyz")
     except FolkmootError as error:
         return list(getattr(error, "problem", {}).get("reasons") or [str(error)])

@@ -19,13 +19,15 @@ from .retry import Backoff, Retry
 from .session import Session
 from .target import Target
 from .trust import Trust
-from .wire import SILENCE_MAX, Broken, Response
+from .wire import LOOK, SILENCE_MAX, Broken, Response
 
 T = TypeVar("T")
 
 CLOCK = "folkmoot-clock"
 # The time limit of the check whether a node still runs. Even a busy node answers it at once.
 PROBE_TIMEOUT = 2.0
+# This long after the end of a caller's wait, a node gets a first check, with this shorter limit.
+OVERDUE, OVERDUE_TIMEOUT = 0.1, 0.4
 PROBE = Request("GET", "/healthz")
 # A POST to these paths changes nothing.
 SEARCHES = ("/v1/nearest/", "/v1/knowledge/similar", "/v1/assign", "/v1/results")
@@ -107,7 +109,7 @@ class Nodes:
         url, timeout = self.urls[node], timeout or self.timeout
         if self.trust.missing:
             await self.trust.prepare(url, timeout)
-        hangs = partial(self._hangs, node) if len(self.urls) > 1 and request is not PROBE else None
+        hangs = partial(self.hangs, node) if len(self.urls) > 1 and request is not PROBE else None
         message = self._endpoints[node].message(request, clock)
         pool, has_own = self.connections, self.target.own
         exchange = partial(pool.exchange, message, timeout, hangs)
@@ -175,22 +177,43 @@ class Nodes:
                     await retry.after(error, pause_max)
         raise Unavailable(f"no node confirmed {request.method} {request.path} in time")
 
-    async def within(self, wait: float, *flags: Flag[Any]) -> bool:
-        """Waits for a flag. After `wait`, a node still gets the time for one decision, unless all nodes are frozen."""
-        if not await self.driver.wait(*flags, seconds=wait + WITHDRAWAL_WAIT):
+    async def within(self, wait: float, *flags: Flag[Any], is_limit: bool = False) -> bool:
+        """Waits for a flag. After `wait`, only a node that runs gets more time, to finish one decision.
+
+        A wait of 0 only forbids waiting for others. It is no time limit, so a slow node gets the usual check.
+        """
+        timeout = OVERDUE_TIMEOUT if wait or is_limit else PROBE_TIMEOUT
+        if not await self.driver.wait(*flags, seconds=wait + OVERDUE):
             with self.driver.until(*flags, seconds=min(self.timeout, DECISION_TIME)):
-                while await self.any_answers(None):
-                    await self.driver.wait(seconds=SILENCE_MAX)
+                while True:
+                    if not await self._answers(node := self.current, timeout):
+                        if not await self.any_answers(node, timeout):
+                            break
+                        self._checks[node] = self.driver.spawn(_has_hung)
+                    timeout = PROBE_TIMEOUT
+                    await self.driver.wait(seconds=LOOK)
         return any(flags)
 
-    async def any_answers(self, besides: int | None) -> bool:
+    async def any_answers(self, besides: int | None, timeout: float = PROBE_TIMEOUT) -> bool:
         """True if a node other than `besides` answers. Otherwise this client may be offline."""
-        probes = [self.driver.spawn(partial(self._answers, it)) for it in range(len(self.urls)) if it != besides]
+        others = (it for it in range(len(self.urls)) if it != besides)
+        probes = [self.driver.spawn(partial(self._answers, it, timeout)) for it in others]
         while True:
             running = [it for it in probes if not it]
             if (answers := any(it.result() for it in probes if it and not it.error)) or not running:
                 return answers
             await self.driver.wait(*running)
+
+    def hangs(self, node: int) -> bool:
+        """True if the last check found this node frozen while another one answered. Starts the next check."""
+
+        async def check() -> tuple[bool, float]:
+            return not await self._answers(node) and await self.any_answers(node), monotonic()
+
+        last = self._checks.get(node)
+        if last is None or last.error or (last and monotonic() - last.result()[1] >= SILENCE_MAX):
+            last = self._checks[node] = self.driver.spawn(check)
+        return bool(last and last.result()[0])
 
     def hold(self, work: Work[None], undoes: bool = False) -> Flag[None]:
         """Runs `work` to its end, whoever is cancelled. The client stays open meanwhile."""
@@ -245,18 +268,13 @@ class Nodes:
             self.hold(revoke, undoes=True)
             raise
 
-    async def _answers(self, node: int) -> bool:
+    async def _answers(self, node: int, timeout: float = PROBE_TIMEOUT) -> bool:
         try:
-            await self.send(node, PROBE, timeout=PROBE_TIMEOUT, is_urgent=True)
+            await self.send(node, PROBE, timeout=timeout, is_urgent=True)
         except FolkmootError as error:
             return isinstance(error, Refused) and error.status < 500
         return True
 
-    def _hangs(self, node: int) -> bool:
-        async def check() -> tuple[bool, float]:
-            return not await self._answers(node) and await self.any_answers(node), monotonic()
 
-        last = self._checks.get(node)
-        if last is None or last.error or (last and monotonic() - last.result()[1] >= SILENCE_MAX):
-            last = self._checks[node] = self.driver.spawn(check)
-        return bool(last and last.result()[0])
+async def _has_hung() -> tuple[bool, float]:
+    return True, monotonic()

@@ -49,7 +49,7 @@ class Request:
         for name, value in headers.items() if headers else ():
             if not _is_header(f"{name}: {value}"):
                 raise ValueError("a header can have only printable ASCII characters")
-            named[name.lower()] = value
+            named[name.lower()] = str(value)
         return Request(method.upper(), path, b"" if body is None else encode(body), named, **more)
 
     def with_header(self, name: str, value: str) -> "Request":

@@ -21,7 +21,7 @@ from .errors import FolkmootError, Refused, Unavailable, is_temporary, refusal
 from .nodes import Nodes
 from .session import Session
 from .target import base_of
-from .wire import CONNECT_TIMEOUT, GZIP, Broken, Connection
+from .wire import CONNECT_TIMEOUT, GZIP, SILENCE_MAX, Broken, Connection, Hung
 
 # A node sends an error in place of a larger event.
 EVENT_BYTES_MAX = 16 << 20
@@ -117,7 +117,7 @@ async def events(nodes: Nodes, session: Session, options: Mapping[str, Any]) -> 
                 return
             if not is_temporary(error):
                 raise
-            if is_subscribed and not isinstance(error, Refused):
+            if is_subscribed and not isinstance(error, Refused) and not isinstance(error.__cause__, Hung):
                 # Only the same node can resume without sending all documents again.
                 retry = nodes.retry(session)
                 await retry.pause(error)
@@ -138,7 +138,7 @@ async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGe
     try:
         nodes.connections.busy.add(connection)
         while not nodes.closed:
-            for event in await _receive(connection, socket, nodes.timeout):
+            for event in await _receive(connection, socket, nodes, node):
                 reply = None
                 if not isinstance(event, Frame):
                     if event.status_code != 101:
@@ -160,9 +160,9 @@ async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGe
         connection.close()
 
 
-async def _receive(connection: Connection, socket: ClientProtocol, timeout: float) -> list[Any]:
+async def _receive(connection: Connection, socket: ClientProtocol, nodes: Nodes, node: int) -> list[Any]:
     """Waits for the answer to the handshake, or for frames. Pings a node that is silent for half of `timeout`."""
-    is_last = socket.state is State.CONNECTING
+    is_last, timeout = socket.state is State.CONNECTING, nodes.timeout
     deadline = monotonic() + (min(CONNECT_TIMEOUT, timeout) if is_last else timeout / 2)
     while not (events := socket.events_received()):
         # A new connection would fail at the same event.
@@ -173,9 +173,11 @@ async def _receive(connection: Connection, socket: ClientProtocol, timeout: floa
             raise Broken(socket.handshake_exc or socket.close_rcvd or "it was closed")
         if unsent := b"".join(socket.data_to_send()):
             connection.send(unsent)
-        if (data := await connection.receive(min(deadline - monotonic(), 60))) is not None:
+        if (data := await connection.receive(min(deadline - monotonic(), SILENCE_MAX / 2))) is not None:
             socket.receive_data(data) if data else socket.receive_eof()
             deadline = monotonic() + timeout / 2
+        elif len(nodes.urls) > 1 and nodes.hangs(node):
+            raise Hung("it hangs, and another node runs")
         elif monotonic() >= deadline:
             if is_last:
                 raise Broken("the node is silent")

@@ -194,7 +194,7 @@ class AsyncQueue:
     async def _undo(self, claiming: Holding[AsyncTask | None]) -> None:
         claiming.grant.then(lambda: self._nodes.hold(lambda: _return(claiming.grant.result()), undoes=True))
         await claiming.leave(WITHDRAWAL_WAIT)
-        await self._nodes.settle(WITHDRAWAL_WAIT)
+        await self._nodes.settle(claiming.undo_wait)
 
     async def _claim(self, worker: str | None, lease: float, wait: float = CLAIM_WAIT_MAX) -> AsyncTask | None:
         host, asked = socket.gethostname(), leases.now()

@@ -47,6 +47,10 @@ class Late(Broken, TimeoutError):
     """The time for the answer is up."""
 
 
+class Hung(Broken):
+    """The node is frozen."""
+
+
 class _Reader:
     """Collects one answer after the other. The parser calls the methods `on_*`."""
 
@@ -143,7 +147,7 @@ class Connection:
             elif hangs and monotonic() - reader.used_at >= SILENCE_MAX:
                 step = LOOK
                 if hangs():
-                    raise Broken("it hangs, and another node runs")
+                    raise Hung("it hangs, and another node runs")
             if left <= 0 and not reader.response:
                 raise Late(f"nothing came within {timeout:.3g} s")
         # A node can refuse a request before it has read the body.

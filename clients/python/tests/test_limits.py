@@ -15,6 +15,8 @@ from test_connections import OK, node
 from test_start import runs
 
 import folkmoot
+from folkmoot import nodes
+from folkmoot.testing import Cluster
 
 Call = Callable[[Any], Any]
 WAITS: list[Call] = [
@@ -35,7 +37,11 @@ CALLS: list[Call] = [
 ]
 
 
-def test_each_limit_ends_its_call_at_a_frozen_node(tmp_path: Path) -> None:
+def test_each_limit_ends_its_call_at_a_frozen_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A call must wait neither for the usual check of a node, nor for a decision.
+    monkeypatch.setattr(nodes, "PROBE_TIMEOUT", 600)
+    monkeypatch.setattr(nodes, "DECISION_TIME", 600)
+
     async def wait(call: Call) -> None:
         client = folkmoot.AsyncClient(own.address, timeout=600)
         try:
@@ -58,6 +64,19 @@ def test_each_limit_ends_its_call_at_a_frozen_node(tmp_path: Path) -> None:
         assert all(isinstance(it, folkmoot.FolkmootError) for it in errors), errors
         until(lambda: not hasty.queued)
         assert own.get("a/b") is None, "a write that has failed as `Unavailable` is never sent"
+
+
+def test_a_wait_and_a_subscription_leave_a_frozen_node() -> None:
+    with Cluster(3) as cluster, ThreadPoolExecutor() as threads:
+        ash, oak, _ = cluster.nodes
+        with folkmoot.connect([ash.api, oak.api], timeout=600) as client:
+            changes = client.subscribe("a")
+            assert next(changes) == folkmoot.Synced()
+            cluster.pause(ash)
+            oak.put("a/b", {})
+            assert isinstance(threads.submit(next, changes).result(60), folkmoot.Enter)
+            assert client.lock("l", wait=0.2).run(int) == 1
+            cluster.start(ash)
 
 
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 200 OK\r\n\r\n<html>", OK + b"\r\n{}", OK + b"\r\n[]", b"SSH-2.0\r\n"])

@@ -304,3 +304,17 @@ def test_a_node_that_joins_through_a_file_does_not_vote_either(tmp_path: Path) -
         file.write_text(first.invite())
         with folkmoot.start(tmp_path / "b", join_file=file) as second:
             assert second.get("notes/a") and "--vote=off" in flags(second)
+
+
+def test_the_id_follows_a_node_that_rejoins_after_it_was_forgotten(tmp_path: Path) -> None:
+    brief: dict[str, Any] = {"ephemeral": True, "expire_after": "5s", "forget_after": "5s"}
+    with folkmoot.start(tmp_path / "ash") as ash, folkmoot.start(tmp_path / "job", ash.invite(), **brief) as job:
+        until(lambda: ash.get(f"members/{job.id}"))
+        old = job.id
+        os.kill(job.pid, signal.SIGSTOP)
+        try:
+            until(lambda: not ash.get(f"members/{old}"))
+        finally:
+            os.kill(job.pid, signal.SIGCONT)
+        until(lambda: ash.get(f"members/{job.id}"))
+        assert job.id != old

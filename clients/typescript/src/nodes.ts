@@ -14,8 +14,10 @@ export const SILENCE_MS_MAX = 1_000;
 const PROBE_TIMEOUT_MS = 2_000;
 /** The time limit of one decision. A node waits 5 s for the voters, and then answers with an error. */
 export const DECISION_MS = 6_000;
-/** The pause before each check of the nodes, while an answer is overdue. */
-const OVERDUE_PAUSE_MS = 250;
+/** This long after the end of a caller's wait, a node gets a first check, with this shorter limit. */
+const [OVERDUE_MS, OVERDUE_TIMEOUT_MS] = [100, 400];
+/** While an answer is overdue, the client looks this often whether its node still runs. */
+const LOOK_MS = 250;
 /** After an abort, the caller waits this long for the withdrawal of its request. The rest happens in the background. */
 export const WITHDRAWAL_WAIT_MS = 200;
 /** A POST to these paths changes nothing. */
@@ -103,6 +105,8 @@ export class Nodes {
   current = 0;
   /** The last check of each node. All waiting requests share it. */
   private checks = new Map<number, { hangs: Promise<boolean>; endedMs: number }>();
+  /** The attempts that end if their node hangs. */
+  private watched = new Map<AbortController, number>();
 
   constructor(
     readonly platform: Platform,
@@ -238,14 +242,20 @@ export class Nodes {
   }
 
   /**
-   * Runs `wait`, which should end by itself after `waitMs`. Later, it is aborted as soon as no node answers a check.
-   * Nodes that run get the time for one decision.
+   * Runs `wait`, which should end by itself after `waitMs`. Then only a node that runs gets more time, to finish one
+   * decision. A wait of 0 only forbids waiting for others. It is no time limit, so a slow node gets the usual check.
    */
   async within<T>(waitMs: number, signal: AbortSignal | undefined, wait: (signal: AbortSignal) => Promise<T>) {
     const limit = scope([signal], waitMs + DECISION_MS);
-    void sleep(waitMs + OVERDUE_PAUSE_MS, limit.signal).then(async () => {
-      while (!limit.signal.aborted && (await this.anyAnswers())) await sleep(OVERDUE_PAUSE_MS, limit.signal);
-      limit.abort();
+    void sleep(waitMs + OVERDUE_MS, limit.signal).then(async () => {
+      for (let ms = waitMs ? OVERDUE_TIMEOUT_MS : PROBE_TIMEOUT_MS; !limit.signal.aborted; ms = PROBE_TIMEOUT_MS) {
+        const node = this.current;
+        if (!(await this.answers(node, ms))) {
+          if (!(await this.anyAnswers(node, ms))) return limit.abort();
+          for (const [attempt, at] of this.watched) if (at === node) attempt.abort();
+        }
+        await sleep(LOOK_MS, limit.signal);
+      }
     });
     try {
       return await wait(limit.signal);
@@ -259,9 +269,20 @@ export class Nodes {
   }
 
   /** True if a node other than `besides` answers. Otherwise this client may be offline. */
-  anyAnswers(besides?: number): Promise<boolean> {
+  anyAnswers(besides?: number, ms?: number): Promise<boolean> {
     const others = [...this.urls.keys()].filter((node) => node !== besides);
-    return Promise.any(others.map(async (node) => (await this.answers(node)) || Promise.reject())).catch(() => false);
+    const probes = others.map(async (node) => (await this.answers(node, ms)) || Promise.reject());
+    return Promise.any(probes).catch(() => false);
+  }
+
+  /** Aborts `attempt` if its node hangs while another node answers. */
+  async abortIfHung(node: number, attempt: AbortController): Promise<void> {
+    this.watched.set(attempt, node);
+    while (!attempt.signal.aborted) {
+      await sleep(SILENCE_MS_MAX, attempt.signal);
+      if (!attempt.signal.aborted && (await this.hangs(node))) attempt.abort();
+    }
+    this.watched.delete(attempt);
   }
 
   /** An abort does not close the connection, because a grant may be on its way, and somebody must release it. */
@@ -281,18 +302,11 @@ export class Nodes {
     );
   }
 
-  private answers(node: number): Promise<boolean> {
-    return this.send(node, request("GET", "/healthz"), undefined, PROBE_TIMEOUT_MS).then(
+  private answers(node: number, timeoutMs = PROBE_TIMEOUT_MS): Promise<boolean> {
+    return this.send(node, request("GET", "/healthz"), undefined, timeoutMs).then(
       () => true,
       (error) => error instanceof Refused && error.status < 500,
     );
-  }
-
-  private async abortIfHung(node: number, attempt: AbortController): Promise<void> {
-    while (!attempt.signal.aborted) {
-      await sleep(SILENCE_MS_MAX, attempt.signal);
-      if (!attempt.signal.aborted && (await this.hangs(node))) attempt.abort();
-    }
   }
 
   private hangs(node: number): Promise<boolean> {

@@ -51,8 +51,10 @@ export async function* events(nodes: Nodes, session: Session, options: Frame, si
     while (!life.signal.aborted) {
       let isSubscribed = false;
       const subscribe = { ...FEWER_BYTES, ...options, type: "subscribe", sub: "s", since, clock: session.clock };
+      const attempt = scope([life.signal]);
+      if (nodes.urls.length > 1) void nodes.abortIfHung(node, attempt);
       try {
-        for await (const frame of frames(nodes, node, subscribe, life.signal)) {
+        for await (const frame of frames(nodes, node, subscribe, attempt.signal)) {
           // The socket can still hold frames that arrived before the abort.
           if (life.signal.aborted) return;
           if (frame.type !== "subscribed" && frame.type !== "event") continue;
@@ -63,13 +65,15 @@ export async function* events(nodes: Nodes, session: Session, options: Frame, si
         }
       } catch (error) {
         const failure = temporary(error);
-        if (isSubscribed && !(error instanceof Refused)) {
+        if (isSubscribed && !(error instanceof Refused) && !attempt.signal.aborted) {
           // Only the same node can resume without sending all documents again.
           await (retry = nodes.retry(life.signal, session)).pause(failure);
         } else {
           node = (node + 1) % nodes.urls.length;
           await retry.after(failure);
         }
+      } finally {
+        attempt.abort();
       }
     }
   } finally {

@@ -85,10 +85,13 @@ test("wrong arguments and wrong answers get clear errors", LIMIT, async (t) => {
   assert.throws(() => new Client({ backoff: { maxMs: "2s" } }), /`maxMs` must be/);
 });
 
-/** Sends two frames on a WebSocket, and then freezes. */
 async function subscribed(t) {
   const { client, server } = await fake(t, never);
-  const first = client.events({ kind: "alerts" }).next();
+  return { client, socket: await greet(t, server, client.events({ kind: "alerts" }).next()) };
+}
+
+/** Sends two frames on the next WebSocket, and then freezes. */
+async function greet(t, server, first) {
   const [{ headers }, socket] = await once(server, "upgrade");
   t.after(() => socket.destroy());
   const hash = createHash("sha1").update(`${headers["sec-websocket-key"]}258EAFA5-E914-47DA-95CA-C5AB0DC85B11`);
@@ -96,7 +99,7 @@ async function subscribed(t) {
   socket.write(`sec-websocket-accept: ${hash.digest("base64")}\r\n\r\n`);
   socket.write('\x81\x10{"type":"hello"}\x81\x10{"type":"event"}', "latin1");
   await Promise.all([first, once(socket, "data")]);
-  return { client, socket };
+  return socket;
 }
 
 test("a dropped subscription closes its WebSocket", LIMIT, async (t) => {
@@ -110,4 +113,14 @@ test("a dropped subscription closes its WebSocket", LIMIT, async (t) => {
 test("a closed client keeps no WebSocket to a frozen node", LIMIT, async (t) => {
   const { client, socket } = await subscribed(t);
   await Promise.all([once(socket.resume(), "end"), client.close()]);
+});
+
+test("a subscription leaves a frozen node", LIMIT, async (t) => {
+  const [ash, oak] = [await fake(t, never), await fake(t, () => ({}))];
+  const nodes = [ash, oak].map(({ server }) => `http://127.0.0.1:${server.address().port}`);
+  const client = new Client({ nodes, timeoutMs: Infinity, onWarning() {} });
+  t.after(() => client.close());
+  const events = client.events({ kind: "alerts" });
+  await greet(t, ash.server, events.next());
+  await greet(t, oak.server, events.next());
 });
