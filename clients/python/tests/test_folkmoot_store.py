@@ -109,7 +109,7 @@ def test_a_sweep_keeps_an_item_that_is_replaced_meanwhile(
     nodes: list[str], collection: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def sweep(store: FolkmootStore) -> int:
-        async with AsyncClient(nodes) as client:
+        async with AsyncClient(nodes[0]) as client:
             send = client.request
 
             async def send_and_replace(method: str, *arguments: Any, **options: Any) -> Any:

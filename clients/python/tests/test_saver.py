@@ -224,3 +224,42 @@ def test_reads_on_both_sides_of_a_cut_succeed_and_make_no_conflicts() -> None:
         cluster.assert_no_conflicts()
         for name in ("langgraph-threads/=../r", "langgraph/notes/=a"):
             assert (renewed := cluster.nodes[0].get(name)) and len(renewed.fields["read_at"]) == 2
+
+
+@pytest.mark.parametrize("first", [{"file": random.randbytes(9_000)}, {"deltas": [1]}])
+def test_a_thread_that_has_lost_a_part_expires_as_a_whole(nodes: list[str], first: dict[str, Any]) -> None:
+    with folkmoot.connect(nodes[0]) as client:
+        saver = FolkmootSaver(client, collection=(name := f"lost-{[*first][0]}"))
+        chat: Any = StateGraph(State).add_node("work", lambda state: {"steps": ["turn"]})
+        chat = chat.add_edge(START, "work").compile(saver)
+        chat.invoke(first, THREAD)
+        swept = [it.name for it in client.find(name)]
+        chat.invoke({"deltas": [2]} if "deltas" in first else {"steps": []}, THREAD)
+        # The other hosts have deleted what they had of the thread, while this one went on.
+        for document in swept:
+            client.delete(document)
+        assert chat.invoke({"steps": []}, THREAD).get("deltas", []) == []
+        assert chat.get_state(THREAD).values["steps"] == ["turn"] and len(list(saver.list(THREAD))) == 3
+
+
+def test_a_sweep_does_not_move_to_a_node_that_lags(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Cluster(2) as cluster:
+        ash, oak = cluster.nodes
+        chat = step(lambda _: {"steps": ["turn"]}, FolkmootSaver(ash))
+        chat.invoke({"file": random.randbytes(9_000)}, THREAD)
+        cluster.settle()
+        cluster.partition(oak)
+        idle_until = time.time()
+        chat.invoke({"steps": []}, THREAD)
+        before = len(list(oak.find("langgraph-threads")))
+
+        async def caught_up_and_killed(_: Any) -> float:
+            cluster.kill(ash)
+            return 0
+
+        monkeypatch.setattr(threads, "lag_of", caught_up_and_killed)
+        ttl: Any = {"default_ttl": (time.time() - idle_until) / 60, "sweep_interval_minutes": None}
+        monkeypatch.setattr(threads, "time", SimpleNamespace(time=lambda: idle_until + ttl["default_ttl"] * 60))
+        with FolkmootSaver([ash.api, oak.api], ttl=ttl) as saver, pytest.raises(folkmoot.Unavailable):
+            saver.sweep_ttl()
+        assert len(list(oak.find("langgraph-threads"))) == before

@@ -3,13 +3,15 @@
 import math
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Self, TypeVar, cast
 
 from .. import batches
 from ..blocking import Client
 from ..client import AsyncClient
 from ..drivers import BLOCKING, AsyncioDriver, Flag, Places, Work
-from ..errors import FolkmootError, Refused
+from ..errors import FolkmootError, Refused, Unavailable
 from ..request import encode
 from ..runner import PerProcess
 from ..session import log
@@ -75,6 +77,26 @@ class Connected:
 
     async def __aexit__(self, *_: object) -> None:
         await _ANY_LOOP.offload(self.close)
+
+
+@contextmanager
+def at_one_node(client: AsyncClient) -> Iterator[AsyncClient]:
+    """A client that fails instead of moving on. The result of `lag_of` says nothing about the next node."""
+    nodes = client._nodes
+    if len(nodes.urls) == 1:
+        yield client
+        return
+    one = Client(replace(nodes.target, urls=[nodes.urls[nodes.current]]), timeout=nodes.timeout)._inner()
+    try:
+        nodes.dependents.add(one._nodes)
+        one._nodes.session.succeeded(nodes.session.clock)
+        yield one
+    except Unavailable:
+        nodes.leave(nodes.urls.index(one._nodes.urls[0]))
+        raise
+    finally:
+        nodes.session.succeeded(one._nodes.session.clock)
+        one._nodes.close()
 
 
 async def lag_of(client: AsyncClient) -> float:

@@ -15,7 +15,7 @@ from ..errors import FolkmootError, Refused
 from ..request import segment
 from ..session import log
 from . import layout
-from .connection import Writer, lag_of
+from .connection import Writer, at_one_node, lag_of
 
 # The limit of a node for the documents on one page, the results of one search, and the writes in one batch.
 PAGE_LEN_MAX = 1_000
@@ -83,13 +83,14 @@ class Items:
 
     async def sweep(self) -> int:
         """Deletes the expired items, unless somebody has renewed or replaced them meanwhile."""
-        horizon = max(time.time() - await lag_of(self._client), 0)
-        deleted, where, after = 0, f"!{layout.is_live(horizon)}", None
-        while True:
-            page = await self._page(where=where, select="id", limit=PAGE_LEN_MAX, after=after)
-            deleted += await self._if_unchanged(page["items"], op="delete")
-            if (after := page["next"]) is None:
-                return deleted
+        with at_one_node(self._client) as client:
+            items, horizon = Items(client, self._collection), max(time.time() - await lag_of(client), 0)
+            deleted, where, after = 0, f"!{layout.is_live(horizon)}", None
+            while True:
+                page = await items._page(where=where, select="id", limit=PAGE_LEN_MAX, after=after)
+                deleted += await items._if_unchanged(page["items"], op="delete")
+                if (after := page["next"]) is None:
+                    return deleted
 
     async def _get(self, ids: list[str]) -> list[Found]:
         # An id is the first one that starts with itself. Unlike a read, a list can filter and select.

@@ -26,7 +26,7 @@ from langgraph.store.base import TTLConfig
 from ..drivers import run
 from ..runner import iterate
 from .connection import Connected, Source
-from .threads import Record, Threads, Values
+from .threads import Loaded, Record, Threads, Values
 
 # The names of a checkpoint's values are `checkpoint`, `metadata`, and the name of each channel after this prefix.
 CHANNEL = "channel:"
@@ -34,8 +34,6 @@ CHANNEL = "channel:"
 SWEEP_MINUTES_MAX = 60
 
 Work = Callable[[], Awaitable[None]]
-# A checkpoint and its writes, each with its values.
-Loaded = list[tuple[Record, Values]]
 
 
 class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
@@ -191,7 +189,7 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
 
     async def _get(self, config: RunnableConfig) -> Loaded | None:
         key = _key(config)
-        found = [it async for it in self._find(_config(key), None, None, 1)]
+        found = [it async for it in self._find(_config(key), None, None, 1, continues=not key["id"])]
         if found and self._renews:
             await self._threads().renew(key["thread"])
         return found[0] if found else None
@@ -202,6 +200,7 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         filter: Mapping[str, Any] | None,
         before: RunnableConfig | None,
         limit: int | None,
+        continues: bool = False,
     ) -> AsyncGenerator[Loaded, None]:
         threads, count, page = self._threads(), 0, 100 if filter else min(limit or 100, 100)
         if limit is not None and limit <= 0:
@@ -217,8 +216,11 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
                 metadata = self._metadata(await threads.values(record, ["metadata"]))
                 if any(metadata.get(name) != value for name, value in filter.items()):
                     continue
-            yield [(it, await threads.values(it)) for it in [record, *await threads.writes(record)]]
-            if (count := count + 1) == limit:
+            if loaded := await threads.load(record, continues):
+                yield loaded
+            elif continues and not record["ns"]:
+                await threads.delete(record["thread"])
+            if (count := count + bool(loaded or continues)) == limit:
                 return
 
     async def _candidates(self, config: RunnableConfig | None, before: str | None, page: int) -> AsyncIterator[Record]:

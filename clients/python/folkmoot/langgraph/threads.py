@@ -17,6 +17,7 @@ import json
 import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -26,7 +27,7 @@ from ..errors import FolkmootError, Refused
 from ..request import segment
 from ..resources import pages
 from ..session import log
-from .connection import Writer, lag_of
+from .connection import Writer, at_one_node, lag_of
 from .layout import part, renewal
 
 # A list that grows rewrites its first and its last chunk. Smaller chunks would need more requests for a read.
@@ -42,6 +43,14 @@ Values = dict[str, tuple[str, bytes]]
 Record = dict[str, Any]
 # The time of the last use of each document, by its id. Chunks and the records of version 0.2 have 0.
 Uses = dict[str, float]
+# A checkpoint and its writes, each with its values.
+Loaded = list[tuple[Record, Values]]
+
+
+class Incomplete(FolkmootError):
+    def __init__(self, record: Record) -> None:
+        name = f"the checkpoint {record['id']} of the thread {record['thread']}"
+        super().__init__(f"a part of {name} was just pruned, or has not reached this node yet: try again")
 
 
 class Threads:
@@ -89,6 +98,24 @@ class Threads:
             values[name] = type, _unpack(texts)
         return values
 
+    async def load(self, checkpoint: Record, continues: bool) -> Loaded | None:
+        """Returns None if a part is gone for good. A graph that `continues` also needs the ancestors of its deltas.
+
+        That happens if a host has continued a thread offline until it expired, and the others have swept the thread.
+        """
+        try:
+            return await self._load(checkpoint, continues)
+        except Incomplete:
+            async with self._pinned() as (threads, complete_until):
+                try:
+                    return await threads._load(checkpoint, continues)
+                except Incomplete:
+                    # A prune deletes a checkpoint before its parts.
+                    if complete_until <= checkpoint["used_at"] or not await threads.checkpoint(checkpoint):
+                        raise
+        log.warning("the thread %s has expired while a host continued it offline", checkpoint["thread"])
+        return None
+
     async def delete(self, thread: str) -> None:
         await self._delete(await self._ids(f"{_part(thread)}/"), self._durability)
 
@@ -133,25 +160,42 @@ class Threads:
         # Most threads that get here were renewed by a read, and need no question to the other members.
         if not await self._unused(folder := _part(thread), time.time() - ttl):
             return False
-        ids = await self._unused(folder, time.time() - ttl - await lag_of(self._client))
-        try:
-            await self._delete(ids, None)
-        except Refused as error:
-            log.warning("cannot delete the expired thread %s: %s", thread, error)
+        async with self._pinned() as (threads, complete_until):
+            ids = await threads._unused(folder, complete_until - ttl)
+            try:
+                await threads._delete(ids, None)
+            except Refused as error:
+                log.warning("cannot delete the expired thread %s: %s", thread, error)
         return bool(ids)
 
     async def sweep(self, ttl: float) -> int:
         """Deletes the expired threads, and returns their number. The time of a thread of version 0.2 starts now."""
-        count, since = 0, time.time() - ttl - await lag_of(self._client)
-        async for uses in self._uses(""):
-            folder = next(iter(uses)).partition("/")[0]
-            if not any(uses.values()):
-                await self._renew(folder)
-            # A graph may have used the thread while this sweep read its pages.
-            elif max(uses.values()) <= since and (ids := await self._unused(folder, since)):
-                await self._delete(ids, None)
-                count += 1
+        async with self._pinned() as (threads, complete_until):
+            count, since = 0, complete_until - ttl
+            async for uses in threads._uses(""):
+                folder = next(iter(uses)).partition("/")[0]
+                if not any(uses.values()):
+                    await threads._renew(folder)
+                # A graph may have used the thread while this sweep read its pages.
+                elif max(uses.values()) <= since and (ids := await threads._unused(folder, since)):
+                    await threads._delete(ids, None)
+                    count += 1
         return count
+
+    @asynccontextmanager
+    async def _pinned(self) -> AsyncIterator[tuple["Threads", float]]:
+        """The threads at one node, and the time up to which that node has the writes of all members."""
+        with at_one_node(self._client) as client:
+            yield Threads(client, self._collection, self._durability), time.time() - await lag_of(client)
+
+    async def _load(self, checkpoint: Record, continues: bool) -> Loaded:
+        # A `DeltaChannel` would silently begin with the oldest write that is left.
+        oldest, lacking = checkpoint, set(checkpoint["deltas"] if continues else ())
+        while (lacking := lacking - set(oldest["values"])) and oldest["parent"]:
+            if not (parent := await self.checkpoint({**oldest, "id": oldest["parent"]})):
+                raise Incomplete(checkpoint)
+            oldest = parent
+        return [(it, await self.values(it)) for it in [checkpoint, *await self.writes(checkpoint)]]
 
     async def _unused(self, folder: str, since: float) -> list[str]:
         """The documents of a thread, unless it was used after this time."""
@@ -184,10 +228,7 @@ class Threads:
     async def _read_chunks(self, record: Record, names: Sequence[str]) -> list[str]:
         reads = [partial(self._client.get, f"{self._collection}/{_folder('b', record)}{it}") for it in names]
         if not all(chunks := await self._client._nodes.driver.gather(reads, READS_MAX)):
-            raise FolkmootError(
-                f"a part of the checkpoint {record['id']} of the thread {record['thread']} was deleted or "
-                "pruned meanwhile: continue from another checkpoint"
-            )
+            raise Incomplete(record)
         return [it.fields["chunk"] for it in chunks if it]
 
     async def _delete(self, ids: Iterable[str], durability: str | None) -> None:
