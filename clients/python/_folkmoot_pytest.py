@@ -4,17 +4,26 @@ pytest loads this file in each project whose environment has Folkmoot. So it sta
 package only when a test uses the fixture.
 """
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Generator, Iterator
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
     from folkmoot.testing import Cluster
 
+_CLUSTER = pytest.StashKey["Cluster"]()
+
 
 def pytest_configure(config: "pytest.Config") -> None:
     config.addinivalue_line("markers", "folkmoot(nodes=3): the number of nodes of the fixture `cluster`")
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: "pytest.Item") -> Generator[None, Any, None]:
+    report = (yield).get_result()
+    if report.failed and report.when != "teardown" and _CLUSTER in item.stash:
+        report.sections.append(("The story of the cluster", item.stash[_CLUSTER].story()))
 
 
 @pytest.fixture
@@ -28,4 +37,5 @@ def cluster(request: "pytest.FixtureRequest", tmp_path_factory: "pytest.TempPath
     # pytest shows this line if the test fails.
     print(f"The logs of the nodes are in {directory}")
     with Cluster(*arguments, **{"directory": directory, **options}) as started:
+        request.node.stash[_CLUSTER] = started
         yield started

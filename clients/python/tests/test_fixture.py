@@ -183,6 +183,25 @@ def test_nothing_outlives_pytest(tmp_path: Path, number: int) -> None:
             child.kill()
 
 
+FAILS = """
+def test_fails(cluster):
+    a, b, c = cluster.nodes
+    cluster.pause(c)
+    cluster.partition(a)
+    for node in a, b:
+        node.put(f"orders/{node.name}", {"mugs": 1})
+    assert False
+"""
+
+
+def test_any_failed_test_shows_the_faults_and_the_last_writes_of_both_sides(tmp_path: Path) -> None:
+    (tmp_path / "test_fails.py").write_text(FAILS)
+    said = subprocess.run(PYTEST, cwd=tmp_path, env=VARIABLES, capture_output=True, text=True).stdout
+    parts = ["to now  node-3 is paused", "to now  the network is cut: node-1 | node-2, node-3"]
+    parts += [f'{node}  orders/{node}  created {{"mugs":1}}' for node in ("node-1", "node-2")]
+    assert all(part in said for part in parts), said
+
+
 OTHER_PROJECT = """
 import sys, pytest
 

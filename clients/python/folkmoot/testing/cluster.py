@@ -145,6 +145,12 @@ class Cluster:
             names = {it.id: it.name for it in self.nodes}
             raise AssertionError(Story(node, names, self._started_ms, self._faults).tell(conflicts))
 
+    def story(self) -> str:
+        """The faults so far, and the last writes. pytest shows this text if a test fails."""
+        down = {name for command, name in self._open if command != "slow"}
+        urls = [node.api for node in self.nodes if node.name not in down]
+        return Story(self.nodes[0], {}, self._started_ms, self._faults).summary(urls)
+
     def close(self) -> None:
         """Stops the nodes. Raises `ClusterError` if one has crashed by itself."""
         with self._cleanup:
@@ -156,8 +162,12 @@ class Cluster:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, _: object, error: BaseException | None, *__: object) -> None:
+        try:
+            if isinstance(error, Exception):
+                error.add_note(self.story())
+        finally:
+            self.close()
 
     def _running(self) -> ClusterNode:
         for node in self.nodes:

@@ -12,14 +12,17 @@ from itertools import islice, product
 from typing import Any, NamedTuple
 
 from ..blocking import Client
-from ..errors import Refused
+from ..errors import FolkmootError, Refused
 from ..request import segment
+from ..target import Target
 
 # A story shows at most this many conflicts, and this many documents of each. It counts the others.
 SHOWN_MAX = 10
 # For a broken rule or a deletion, it shows this many writes of each document.
 VERSIONS_MAX = 4
 VALUE_CHARS_MAX = 160
+# A failed test shows this many writes, and gives each node this many seconds to list them.
+LAST_WRITES_MAX, ANSWER_TIME = 20, 10.0
 
 
 class Written(NamedTuple):
@@ -58,6 +61,24 @@ class Story:
         parts += map(self._explain, ordered[:SHOWN_MAX])
         return "\n\n".join(parts + ([f"and {count - SHOWN_MAX} more"] if count > SHOWN_MAX else []))
 
+    def summary(self, urls: Sequence[str]) -> str:
+        """All faults, and the last writes. A partition may still hold, so it asks each node."""
+        writes, notes = dict[tuple[int, str, str], Written](), list[str]()
+        for url in urls:
+            try:
+                with Client(Target([url]), timeout=ANSWER_TIME) as node:
+                    changes = node.request("GET", "/v1/changes", params={"from": "-1d", "limit": LAST_WRITES_MAX})
+            except FolkmootError as error:
+                notes.append(f"  The writes at {url} are unknown: {error}")
+                continue
+            for it in changes["items"]:
+                key = _ms(it["at"]), ", ".join(it["by"]), it["document"]
+                value = "" if it["change"] == "deleted" else _short({f["field"]: f.get("after") for f in it["fields"]})
+                writes.setdefault(key, Written(*key, f"{it['change']} {value}"))
+        faults, last = map(self._line, self.faults), map(self._line, sorted(writes.values())[-LAST_WRITES_MAX:])
+        title = "The faults:" if self.faults else "There was no fault."
+        return "\n".join([title, *faults, "The last writes:", *last, *notes])
+
     def _explain(self, conflict: Mapping[str, Any]) -> str:
         lines = [_headline(conflict)]
         # A broken rule has no siblings, and a deletion is not among them.
@@ -65,13 +86,15 @@ class Story:
         writes = self._siblings(conflict) if has_all else self._last_writes(conflict, lines)
         writes.sort(key=lambda it: (it.at_ms, it.node))
         lines.append("  The writes:" if has_all else "  The last writes:")
-        lines += [f"    {self._seconds(it.at_ms)}  {it.node}  {it.document}  {it.value}" for it in writes]
+        lines += map(self._line, writes)
         faults = [fault for fault in self.faults if any(fault.separates(*pair) for pair in product(writes, writes))]
         lines.append("  What separated them:" if faults else "  No fault separated them.")
-        for fault in faults:
-            until = self._seconds(fault.until_ms) if fault.until_ms else "now"
-            lines.append(f"    {self._seconds(fault.from_ms)} to {until}  {fault.text}")
-        return "\n".join(lines)
+        return "\n".join([*lines, *map(self._line, faults)])
+
+    def _line(self, it: Fault | Written) -> str:
+        if isinstance(it, Written):
+            return f"    {self._seconds(it.at_ms)}  {it.node}  {it.document}  {it.value}"
+        return f"    {self._seconds(it.from_ms)} to {self._seconds(it.until_ms) if it.until_ms else 'now'}  {it.text}"
 
     def _siblings(self, conflict: Mapping[str, Any]) -> list[Written]:
         def written(sibling: Mapping[str, Any]) -> Written:
@@ -87,10 +110,9 @@ class Story:
         for document in documents[:SHOWN_MAX]:
             try:
                 for version in reversed(list(islice(self.client.history.versions(document), VERSIONS_MAX))):
-                    at_ms = round(datetime.fromisoformat(version["at"]).timestamp() * 1000)
                     fields = version.get("written", version["fields"])
                     value = "deleted" if fields is None else _short(fields)
-                    writes.append(Written(at_ms, ", ".join(version["by"]), document, value))
+                    writes.append(Written(_ms(version["at"]), ", ".join(version["by"]), document, value))
             except Refused as error:
                 notes.append(f"  The writes of {document} are unknown: {error.detail}")
         if len(documents) > SHOWN_MAX:
@@ -126,6 +148,10 @@ def _headline(conflict: Mapping[str, Any]) -> str:
     cause = f": {conflict['cause']}" if "cause" in conflict else ""
     seen = f". Readers see {_short(conflict['value'])}" if "field" in conflict and "value" in conflict else ""
     return f"{conflict['document']}: {what} ({conflict['status']}){cause}{seen}"
+
+
+def _ms(time: str) -> int:
+    return round(datetime.fromisoformat(time).timestamp() * 1000)
 
 
 def _short(value: Any) -> str:
