@@ -53,6 +53,8 @@ pub(super) struct WorkerAccount<T> {
     pub asking: Turns,
     /// The time at which the right became more than twice the amount in use.
     pub idle_since: Mutex<Option<T>>,
+    /// The value of the field `recalls` that needs no answer from this process.
+    pub recalls: Mutex<u64>,
 }
 
 impl<T> Accounts<T> {
@@ -118,6 +120,7 @@ impl<T> Accounts<T> {
             account: Mutex::new(fresh),
             asking: Turns::default(),
             idle_since: Mutex::new(None),
+            recalls: Mutex::new(0),
         });
         all.insert(worker.to_owned(), held.clone());
         Some(held)

@@ -75,6 +75,8 @@ impl<H: Host> Capacities<H> {
                 }
                 let mut read = self.read(worker)?;
                 read.escrow = escrow.clone();
+                // Earlier recalls are not about the right that this replica gets now.
+                *locked(&held.recalls) = read.recalls;
                 let unspent = read.unspent_by_others(&account.replica);
                 // Two nodes can use their rights at the same time, so no right may cover what these VMs use.
                 let occupied = self.host.look(|replica| unreserved(replica, &read, thing));

@@ -14,6 +14,7 @@
 //! | `escrow` | decided by a quorum | the limits, the rights, and the settled placements |
 //! | `placed` | `map` of `lww`, by `<replica>/<thing>` | the placements of each replica, written only by that replica |
 //! | `freed` | `orset` | placements that their replica must drop |
+//! | `recalls` | `lww` | a number that changes when a replica needs the unused rights of the others |
 //!
 //! The three parts of `escrow` are **one value**, so a reader always sees them from the same moment. **The invariant**:
 //! in every such value, the rights and the settled placements together are within the limits. [`reading`] uses this
@@ -59,6 +60,8 @@ pub const ESCROW: &str = "escrow";
 pub const PLACED: &str = "placed";
 /// The field with the placements that their replica must drop.
 pub const FREED: &str = "freed";
+/// The field whose change asks all replicas to give back their unused rights.
+const RECALLS: &str = "recalls";
 
 /// The maximum number of resource kinds on one worker.
 pub const RESOURCES_MAX: usize = 8;

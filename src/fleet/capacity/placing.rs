@@ -13,8 +13,8 @@ use folkmoot_core::engine::hooks::Mutant;
 use super::accounts::WorkerAccount;
 use super::unreserved::check_room;
 use super::{
-    Account, Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, Placed, RESOURCES_MAX, check_amounts,
-    check_thing,
+    Account, Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, Placed, RECALLS, RESOURCES_MAX,
+    check_amounts, check_thing,
 };
 use crate::deciding::DecideError;
 use crate::host::{Host, locked};
@@ -28,6 +28,9 @@ const DROPPED_AT_ONCE: usize = 64;
 /// The time after which a node gives back the unused part of an idle right. A right is idle while less than half of it
 /// is used.
 const IDLE: Duration = Duration::from_secs(60);
+/// A placement waits this long for the rights that it has recalled. The other nodes look twice a second.
+const RECALL_WAIT: Duration = Duration::from_secs(3);
+const RECALL_LOOK: Duration = Duration::from_millis(100);
 
 /// The capacity of the cluster's workers.
 #[derive(Clone, Debug)]
@@ -94,7 +97,8 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Places a thing on a worker, or changes its size. If this node's right is too small, the node asks a quorum for
-    /// more. The function returns after the placement is on this node's disk.
+    /// more, and if necessary asks the other nodes for their unused rights. The function returns
+    /// after the placement is on this node's disk.
     pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, CapacityError> {
         address(worker)?;
         check_thing(thing)?;
@@ -111,17 +115,55 @@ impl<H: Host> Capacities<H> {
         if let Some(settled) = self.find_settled(worker, thing, amounts).await? {
             return Ok(settled);
         }
-        let held = self.held(worker)?;
+        let (held, deadline) = (self.held(worker)?, self.host.clock() + RECALL_WAIT);
         for _ in 0..TRIES_MAX {
             match self.try_place(worker, &held, thing, amounts)? {
                 Some(placed) => {
                     self.host.durable().await?;
                     return Ok(placed);
                 }
-                None => self.ask_for_right(worker, &held, thing, amounts).await?,
+                None => {
+                    let asked = self.ask_for_right(worker, &held, thing, amounts).await;
+                    if let Err(CapacityError::NoRoom { resource, needed, free, .. }) = &asked
+                        && self.recall(worker, &held, resource, needed.saturating_sub(*free), deadline).await?
+                    {
+                        continue;
+                    }
+                    asked?;
+                }
             }
         }
         Err(CapacityError::Contended(worker.to_owned()))
+    }
+
+    /// Asks the other replicas to give back their unused rights, if those that can answer have the `missing` amount.
+    /// Returns true if they have done so before the deadline.
+    async fn recall(
+        &self,
+        worker: &str,
+        held: &WorkerAccount<H::Time>,
+        resource: &str,
+        missing: u64,
+        deadline: H::Time,
+    ) -> Result<bool, CapacityError> {
+        let (read, me) = (self.read(worker)?, self.me());
+        let can_answer = |by: &str| {
+            by.parse().is_ok_and(|by: ReplicaId| by != me && self.host.look(|it| it.membership().is_at_work(&by)))
+        };
+        if read.unspent_by(can_answer).get(resource) < missing || self.host.clock() >= deadline {
+            return Ok(false);
+        }
+        let recalls = read.recalls.wrapping_add(1);
+        *locked(&held.recalls) = recalls;
+        self.host.edit(&address(worker)?, vec![Edit::Set { field: RECALLS.into(), value: recalls.into() }])?;
+        let wanted = read.escrow.free().get(resource) + missing;
+        while self.host.clock() < deadline {
+            self.host.sleep(RECALL_LOOK).await;
+            if self.read(worker)?.escrow.free().get(resource) >= wanted {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Checks if another node already made the same placement, so that the thing is not placed twice.
@@ -266,7 +308,7 @@ impl<H: Host> Capacities<H> {
 
     /// Does the periodic work for a worker. It takes back the rights of this host's earlier processes, and those of
     /// ephemeral members that are gone. It drops things that other replicas released. It gives back rights that were
-    /// unused for a minute.
+    /// unused for a minute, or that another replica needs.
     pub async fn maintain(&self, read: &Capacity) -> Result<(), CapacityError> {
         self.drop_released(read)?;
         // This node must first catch up with the other members. Otherwise `reclaim` would invalidate all placements
@@ -289,7 +331,7 @@ impl<H: Host> Capacities<H> {
             self.reclaim(&read.worker, gone).await?;
         }
         self.forget_released(read).await?;
-        self.give_back_if_idle(&read.worker).await
+        self.give_back_if_due(read).await
     }
 
     /// Drops each placement of this replica that another replica has released.
@@ -336,7 +378,7 @@ impl<H: Host> Capacities<H> {
         if edits.is_empty() { Ok(()) } else { self.edit_after(&read, edits) }
     }
 
-    async fn give_back_if_idle(&self, worker: &str) -> Result<(), CapacityError> {
+    async fn give_back_if_due(&self, Capacity { worker, recalls, .. }: &Capacity) -> Result<(), CapacityError> {
         let Some(held) = self.host.accounts().get(worker) else { return Ok(()) };
         let is_idle = locked(&held.account).is_idle();
         let is_due = {
@@ -345,9 +387,11 @@ impl<H: Host> Capacities<H> {
             *since = is_idle.then(|| since.unwrap_or(now));
             since.is_some_and(|since| now >= since + IDLE)
         };
-        if is_due {
+        let is_recalled = *locked(&held.recalls) != *recalls;
+        if is_due || is_recalled {
             *locked(&held.idle_since) = None;
             self.give_back(worker).await?;
+            *locked(&held.recalls) = *recalls;
         }
         Ok(())
     }

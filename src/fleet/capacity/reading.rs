@@ -15,7 +15,7 @@ use folkmoot_core::document::Edit;
 use serde::Deserialize;
 use serde_json::{Map, Value as Json};
 
-use super::{Amounts, CapacityError, ESCROW, Escrow, FREED, PLACED, Placement};
+use super::{Amounts, CapacityError, ESCROW, Escrow, FREED, PLACED, Placement, RECALLS};
 
 /// A placement that its replica must drop.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +39,8 @@ pub struct Capacity {
     pub freed: BTreeSet<Freed>,
     /// True if this node reaches no quorum, so the limits and rights may be outdated.
     pub stale: bool,
+    /// Changes when a replica needs the unused rights of the others.
+    pub(super) recalls: u64,
     /// The placements from the field `placed`. The key is the replica and the thing.
     cells: BTreeMap<(String, String), Placement>,
 }
@@ -87,6 +89,7 @@ impl Capacity {
             escrow: Escrow::of(fields.get(ESCROW))?,
             freed: freed.into_iter().flatten().filter_map(Json::as_str).filter_map(Freed::parse).collect(),
             stale,
+            recalls: fields.get(RECALLS).and_then(Json::as_u64).unwrap_or_default(),
             cells: fields.get(PLACED).and_then(Json::as_object).into_iter().flatten().filter_map(cell).collect(),
         })
     }
@@ -141,12 +144,16 @@ impl Capacity {
 
     /// The unused rights of other replicas, as far as this node knows.
     pub fn unspent_by_others(&self, me: &str) -> Amounts {
+        self.unspent_by(|replica| replica != me)
+    }
+
+    /// The unused rights of the selected replicas.
+    pub(super) fn unspent_by(&self, is_meant: impl Fn(&str) -> bool) -> Amounts {
         let (counts, _) = self.placements();
         let rights: Amounts =
-            self.escrow.rights.iter().filter(|(by, _)| *by != me).map(|(_, right)| &right.amounts).sum();
-        rights.minus(
-            &counts.iter().filter(|placed| placed.by != me && !placed.settled).map(|placed| &placed.amounts).sum(),
-        )
+            self.escrow.rights.iter().filter(|(by, _)| is_meant(by)).map(|(_, right)| &right.amounts).sum();
+        let spent = counts.iter().filter(|placed| !placed.settled && is_meant(&placed.by));
+        rights.minus(&spent.map(|placed| &placed.amounts).sum())
     }
 
     /// Selects which placements of a dead replica are kept. A placement is kept if it is valid on this node and was not

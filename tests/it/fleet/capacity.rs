@@ -206,3 +206,22 @@ async fn listing_assigning_and_running_use_the_capacity_that_was_stated_last() {
     assert!(cli("worker assign --cpus 1").await.failed(4).contains("full"));
     assert!(cli("worker capacity set oak cpu=4").await.stderr.contains("Did you mean `cpus`?"));
 }
+
+#[tokio::test]
+async fn a_node_gets_the_rights_that_the_others_do_not_use() {
+    let cluster = cluster(3).await;
+    for node in cluster.running() {
+        place(&node.http, "jobs/small", 250).await.ok();
+        node.http.ask("DELETE", "/v1/capacity/ash/placements/jobs/small", &[], Value::Null).await.ok();
+        cluster.agree().await;
+    }
+    place(&cluster[1].http, "jobs/kept", 100).await.ok();
+    cluster.agree().await;
+    // Without a recall, the rights return after a minute.
+    until("room for the large job", std::time::Duration::from_secs(20), async || {
+        let reply = place(&cluster[0].http, "jobs/large", MEMORY - 100).await;
+        if reply.status == 200 { Ok(()) } else { Err(format!("{reply:?}")) }
+    })
+    .await;
+    place(&cluster[2].http, "jobs/more", 1).await.refused(409, "no-room");
+}
