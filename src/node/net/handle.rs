@@ -151,6 +151,11 @@ impl Handle {
         self.shared.wake.notify_one();
     }
 
+    /// From now on, a new connection needs at least this version of the protocol.
+    pub fn set_oldest_protocol(&self, oldest: u16) {
+        self.shared.oldest_protocol.store(oldest, Relaxed);
+    }
+
     /// Drops the addresses and the counters of nodes that can never be members again.
     pub fn forget(&self, is_forgotten: &dyn Fn(&NodeId) -> bool) {
         self.shared.planner.lock().forget_nodes(is_forgotten);
@@ -241,6 +246,15 @@ impl Handle {
         let mut known = self.shared.relays.lock();
         if *known != relays {
             *known = relays;
+            self.shared.wake.notify_one();
+        }
+    }
+
+    /// Sets the members that a voter reaches, although this node does not. They get circuits even without a NAT.
+    pub fn set_hidden(&self, members: BTreeSet<NodeId>) {
+        let mut known = self.shared.hidden.lock();
+        if *known != members {
+            *known = members;
             self.shared.wake.notify_one();
         }
     }

@@ -1,11 +1,11 @@
 //! The shared state of the handle, the swarm loop and the links. It outlives the loop. So the address book, the blocked
 //! peers, the counters and the ports survive a restart of the transport.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize};
 use std::time::Instant;
 
 use folkmoot_core::clock::NodeId;
@@ -25,6 +25,7 @@ use super::nat::reach::Reach;
 use super::nat::routes::RelayRank;
 use super::network_keys::SharedKeys;
 use super::own_addresses::OwnAddresses;
+use super::protocol::Protocols;
 use super::statistics::Counters;
 
 /// A peer can report any text as its version. Real versions are much shorter.
@@ -46,12 +47,16 @@ pub(super) struct Shared {
     /// Publishes the conclusion of `reach`.
     pub reachability: watch::Sender<Reachability>,
     pub relays: Mutex<BTreeMap<NodeId, RelayRank>>,
+    /// The members that a voter reaches, although this node does not.
+    pub hidden: Mutex<BTreeSet<NodeId>>,
     /// The number of connections to peers that are not members. The loop updates it.
     pub strangers: AtomicUsize,
     /// The current limit of incoming handshakes. The loop updates it.
     pub handshakes_max: AtomicUsize,
     /// The send queues together hold at most this many bytes. Each message adds to it, and only a count lowers it.
     pub queued_bytes_bound: Mutex<usize>,
+    /// This node no longer offers older versions of the protocol.
+    pub oldest_protocol: AtomicU16,
     pub counters: Counters,
     pub faults: Injected,
     pub claimed: watch::Sender<Claimed>,
@@ -98,9 +103,11 @@ impl Shared {
             reach: Mutex::default(),
             reachability: watch::Sender::default(),
             relays: Mutex::default(),
+            hidden: Mutex::default(),
             strangers: AtomicUsize::new(0),
             handshakes_max: AtomicUsize::new(PENDING_MAX as usize),
             queued_bytes_bound: Mutex::new(0),
+            oldest_protocol: AtomicU16::new(0),
             counters: Counters::default(),
             claimed: watch::Sender::default(),
             wake: Notify::new(),
@@ -115,6 +122,12 @@ impl Shared {
     /// The milliseconds since the transport first started. The planner uses them as its clock.
     pub fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
+    }
+
+    /// The versions that this node offers now.
+    pub fn protocols(&self) -> Protocols {
+        let Protocols { oldest, newest } = self.config.protocols;
+        Protocols { oldest: oldest.max(self.oldest_protocol.load(Relaxed)).min(newest), newest }
     }
 
     pub fn next_link(&self) -> LinkId {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::message::{MemberAttributes, Reachability};
@@ -11,8 +12,37 @@ use folkmoot_core::engine::{Liveness, Replica};
 use crate::net::RelayRank;
 use crate::runtime::handle::Runtime;
 
-/// Passes each change of this node's reachability to the replica.
+/// While members are unreachable, the node looks at this interval whether a voter reaches them.
+const LOOK: Duration = Duration::from_secs(1);
+/// That must hold at this many looks in a row, because the voters notice the end of a member a little later.
+const HIDDEN_LOOKS: u32 = 4;
+
+/// Runs until the node stops.
 pub(crate) async fn follow(node: Arc<Runtime>) {
+    tokio::join!(follow_reachability(&node), follow_hidden(&node));
+}
+
+/// Tells the transport which members only a voter reaches.
+async fn follow_hidden(node: &Runtime) {
+    let Some(net) = &node.effects.net else { return };
+    let (mut looks, mut due) = (BTreeMap::<NodeId, u32>::new(), tokio::time::interval(LOOK));
+    while node.tick(&mut due).await {
+        let misses_members = {
+            let replica = node.replica.read();
+            let unreachable = replica.membership().unreachable();
+            let hidden = unreachable.iter().filter(|member| replica.membership().is_reached(member));
+            looks = hidden.map(|member| (*member, looks.get(member).map_or(1, |n| n.saturating_add(1)))).collect();
+            !unreachable.is_empty()
+        };
+        net.set_hidden(looks.iter().filter(|(_, count)| **count >= HIDDEN_LOOKS).map(|(member, _)| *member).collect());
+        if !misses_members && !node.until_members(|replica| !replica.membership().unreachable().is_empty()).await {
+            return;
+        }
+    }
+}
+
+/// Passes each change of this node's reachability to the replica.
+async fn follow_reachability(node: &Runtime) {
     let Some(net) = &node.effects.net else { return };
     let mut changes = net.reachability();
     loop {
@@ -38,16 +68,19 @@ pub(crate) async fn follow(node: Arc<Runtime>) {
 /// The peers that this node may ask for circuits. A spare link does not count, because it will be closed.
 pub(crate) fn relays(replica: &Replica) -> BTreeMap<NodeId, RelayRank> {
     let is_reachable = |node: &NodeId| replica.membership().attributes(node).reachability == Reachability::Reachable;
-    if is_reachable(&replica.id().node) {
-        return BTreeMap::new();
-    }
     let rank = |peer: &NodeId| match replica.members().get(peer) {
         _ if replica.membership().link_liveness(peer) == Liveness::Down => RelayRank::Down,
         _ if !is_reachable(peer) => RelayRank::Doubtful,
         Some(member) if member.region == replica.config().region => RelayRank::Near,
         _ => RelayRank::Far,
     };
-    let is_voter = replica.ballots().is_voter(&replica.id().node);
+    let own = replica.id().node;
+    // A reachable node needs circuits only to members that a voter reaches.
+    if is_reachable(&own) {
+        let voters = replica.ballots().voters().map(|voters| voters.nodes()).unwrap_or_default();
+        return voters.into_iter().filter(|voter| *voter != own).map(|voter| (voter, rank(&voter))).collect();
+    }
+    let is_voter = replica.ballots().is_voter(&own);
     replica
         .peers()
         .neighbours()

@@ -100,3 +100,17 @@ async fn join_strings_client_strings_and_certificates_have_the_advertised_host()
     let answer = curl.arg(ca).output().unwrap();
     assert!(answer.status.success(), "{answer:?}");
 }
+
+/// Both advertise an address at which nobody listens. The hub dials them back at the address that it sees.
+#[tokio::test]
+#[ignore = "slow: waits for a relay"]
+async fn two_members_that_reach_only_the_voter_link_through_it() {
+    let mut cluster = Cluster::start(1).await;
+    for _ in 0..2 {
+        let launch = cluster.next("memory").with("--vote=off").with("--advertise=127.0.0.9");
+        cluster.launch(launch).await;
+    }
+    let is_relayed = |view: &Value| count(&view["peers"], |peer| peer["relay"].is_string()) == 1;
+    cluster[1].http.shows("/v1/peers", is_relayed).await;
+    cluster[2].http.shows("/v1/cluster", |view| view["unreachable"] == json!([])).await;
+}

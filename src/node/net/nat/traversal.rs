@@ -106,17 +106,22 @@ impl Traversal {
         self.routes.set_relays(relays, now);
     }
 
-    /// The members that need a circuit, and for each whether a direct dial has failed. A reachable node opens no
-    /// circuits, because the members can dial it.
+    /// The members that need a circuit, and for each whether a direct dial has failed. Usually the members can dial a
+    /// reachable node, so one without a link is off. That is not so if a voter reaches it.
     fn wanted(&self, pairing: &Pairing) -> Vec<(NodeId, bool)> {
         let reachability = self.tasks.shared.reach.lock().reachability();
-        if reachability == Reachability::Reachable {
+        let hidden = self.tasks.shared.hidden.lock().clone();
+        if reachability == Reachability::Reachable && hidden.is_empty() {
             return Vec::new();
         }
         let mut wanted = self.tasks.shared.planner.lock().unlinked_members();
         let connected = pairing.connected_peers();
         wanted.retain(|(member, has_failed)| {
-            (*has_failed || reachability == Reachability::BehindNat) && !connected.contains(member)
+            let needs_circuit = match reachability {
+                Reachability::Reachable => *has_failed && hidden.contains(member),
+                other => *has_failed || other == Reachability::BehindNat,
+            };
+            needs_circuit && !connected.contains(member)
         });
         wanted
     }
