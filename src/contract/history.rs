@@ -36,12 +36,16 @@ pub struct Coverage {
     /// True if a selected document has writes with a time in the future. The answer lacks these writes, even if they
     /// were really made before `at`. `complete` is then false.
     pub clock_ahead: bool,
+    /// True if the answer rests on writes whose time is unknown, because their clock was not set, or was far behind the
+    /// value that they replaced. They may really have been made after `at`.
+    #[serde(default)]
+    pub clock_behind: bool,
 }
 
 impl Coverage {
     /// The reasons to doubt the answer, for a person.
     pub fn warnings(&self) -> Vec<String> {
-        let Self { at, complete, complete_from, missing_members, future, clock_ahead } = self;
+        let Self { at, complete, complete_from, missing_members, future, clock_ahead, clock_behind } = self;
         if *future {
             return vec![format!("{at} is in the future")];
         }
@@ -53,7 +57,9 @@ impl Coverage {
         });
         let members = missing_members.join(", ");
         let unheard = (!members.is_empty()).then(|| format!("writes of {members} up to {at} may still arrive"));
-        incomplete.into_iter().chain(clock_ahead.then(|| ahead.to_owned())).chain(unheard).collect()
+        let behind = clock_behind
+            .then(|| format!("some documents were written while a clock was behind, so they may be newer than {at}"));
+        incomplete.into_iter().chain(clock_ahead.then(|| ahead.to_owned())).chain(behind).chain(unheard).collect()
     }
 
     /// Replaces a time such as `-2h` by the exact time, so that the next page shows the same state.
@@ -206,7 +212,8 @@ pub struct RestoreRequest {
     #[serde(default)]
     pub dry_run: bool,
     /// Accept a time in the future, or a time at which the history is incomplete. Also restore documents that have
-    /// writes with a time in the future. Also restore counters and texts if the node cannot reach a majority.
+    /// writes with a time in the future. Also restore counters and texts if the node cannot reach a majority,
+    /// and a schema or policy that would delete documents or affect many of them.
     #[serde(default)]
     pub force: bool,
     /// Continue after this document: the `next` of the previous page of a dry run.

@@ -54,7 +54,8 @@ impl History {
         let (from, to) = (self.state_at(selection, from).await?, self.state_at(selection, to).await?);
         let mut page = Diff { items: Vec::new(), next: None, from: from.coverage.clone(), to: to.coverage.clone() };
         let parts = block_in_place(|| from.differing_from(&to, selection))?;
-        let (from, to) = (from.reader(), to.reader());
+        let states = [&from, &to];
+        let [from, to] = states.map(|state| state.reader());
         let fields = |name: &str, document: &Document| {
             let collection = collection_of(name);
             let mut fields = show_copy(&self.node, name, document)?.view.fields;
@@ -74,6 +75,7 @@ impl History {
                 bytes += a.bytes() + b.bytes();
                 page.items.push(diff);
             }
+            [page.from, page.to] = states.map(|state| state.coverage_of_read());
             Ok(page)
         })
     }

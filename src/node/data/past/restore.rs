@@ -24,7 +24,7 @@ use crate::data::import::fields_here;
 use crate::data::parts::write_whole;
 use crate::data::reserved::{Plain, check_plain, rule_of};
 use crate::data::write::Origin;
-use crate::data::{DataNode, import};
+use crate::data::{DataNode, effect, import};
 use crate::{DocumentWrite, IfMatch, ImportError, Missing, WriteBody, WriteError};
 
 /// The documents of one transaction. Other writers wait while it is applied.
@@ -75,7 +75,7 @@ impl Restore<'_> {
             step.count(&mut report);
             report.changes.extend(step.diff);
         }
-        Ok(report)
+        Ok(RestoreReport { coverage: self.state.coverage_of_read(), ..report })
     }
 
     pub fn run(&self) -> Result<RestoreReport, PastError> {
@@ -90,7 +90,7 @@ impl Restore<'_> {
         }
         tracing::info!(report.created, report.changed, report.deleted, %undo_at, "restore finished");
         self.node.state.conflicts.on_recovered(Recovery::Restore);
-        Ok(report)
+        Ok(RestoreReport { coverage: self.state.coverage_of_read(), ..report })
     }
 
     fn empty_report(&self) -> RestoreReport {
@@ -128,6 +128,7 @@ impl Restore<'_> {
         let doubt = is_ahead.then_some(AHEAD).or(may_double.then_some(TWICE));
         let refusal = self.reservation(&address, target.as_ref()).or(refusal.map(str::to_owned));
         let refusal = refusal.or(doubt.filter(|_| !self.force).map(str::to_owned));
+        let refusal = refusal.or_else(|| self.effect(&address, target.as_ref()?));
         let etag = resolved[1].as_ref().map(|live| live.etag.clone());
         // A batch has one stamp. So a document with a future stamp would give the others such a stamp too.
         let is_alone = is_ahead || live.is_some_and(|live| !live.siblings.is_empty());
@@ -150,6 +151,14 @@ impl Restore<'_> {
                 check_plain(&self.node, 0, address, target.map_or(Plain::Deletion, Plain::Whole)).err()?.to_string(),
             ),
         }
+    }
+
+    /// An old schema or policy meets today's documents, so it is checked like a new one.
+    fn effect(&self, address: &Address, target: &Map<String, Json>) -> Option<String> {
+        if self.force || !effect::is_checked(address.collection()) {
+            return None;
+        }
+        Some(Handle::current().block_on(self.node.check_effect(0, address, Plain::Whole(target))).err()?.to_string())
     }
 
     /// True if the document has writes with stamps in the future. This checks both the history and the live state. An

@@ -1,10 +1,12 @@
 //! Reads documents as they were at a moment.
 
 use std::ops::Bound;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use folkmoot_contract::{Coverage, Scope, Time};
 use folkmoot_core::clock::HybridTime;
+use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::view::exists;
 use folkmoot_core::document::{Address, AddressError, Document};
 use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
@@ -15,6 +17,7 @@ use crate::Node;
 use crate::ResolvedDocument;
 use crate::data::DataNode;
 use crate::data::read::{copy_if_large, show};
+use crate::runtime::names::is_system;
 use crate::runtime::shared::block_in_place;
 
 /// The maximum time to wait until the reachable members have confirmed their writes.
@@ -23,6 +26,8 @@ pub(super) const MEMBERS_WAIT: Duration = Duration::from_secs(1);
 const COPIED_AT_ONCE: usize = 256;
 /// Up to this many changed documents are read one by one. For more, a scan is faster.
 const CHANGED_MAX: usize = 1_000;
+/// The start of 2024, in ms. No write is older, so an earlier stamp comes from a clock that was not set after a boot.
+const FIRST_WRITE_MS: u64 = 1_704_067_200_000;
 
 /// Documents in the order of their names, including deleted ones.
 pub(crate) type Documents<'a> = Box<dyn Iterator<Item = Result<(String, Document), ArchiveError>> + 'a>;
@@ -59,9 +64,16 @@ pub(crate) struct State {
     pub coverage: Coverage,
     /// True if the history lacks writes. A state can also be incomplete without such a gap, if a clock was ahead.
     pub has_gap: bool,
+    /// True once a reader has met a write whose stamp does not tell its time.
+    has_undated: AtomicBool,
 }
 
 impl State {
+    /// The coverage, with what the documents that were read so far add to it.
+    pub fn coverage_of_read(&self) -> Coverage {
+        Coverage { clock_behind: self.has_undated.load(Ordering::Relaxed), ..self.coverage.clone() }
+    }
+
     /// True if this state lacks a write of the document, because the write has a stamp in the future.
     pub fn has_writes_ahead(&self, name: &str) -> Result<bool, PastError> {
         let Some(view) = self.view.as_ref().filter(|_| self.coverage.clock_ahead) else { return Ok(false) };
@@ -81,7 +93,11 @@ impl State {
     }
 
     pub fn reader(&self) -> Reader<'_> {
-        Reader { node: &self.node, past: self.view.as_ref().map(|view| view.at(self.coverage.at.0)) }
+        Reader {
+            node: &self.node,
+            has_undated: &self.has_undated,
+            past: self.view.as_ref().map(|view| view.at(self.coverage.at.0)),
+        }
     }
 }
 
@@ -89,13 +105,19 @@ impl State {
 pub(crate) struct Reader<'a> {
     node: &'a DataNode,
     past: Option<Past<'a>>,
+    has_undated: &'a AtomicBool,
 }
 
 impl Reader<'_> {
     /// The iterator blocks on files.
     pub fn documents<'a>(&'a self, selection: &'a Selection) -> Documents<'a> {
         match &self.past {
-            Some(past) => Box::new(past.documents(selection)),
+            Some(past) => Box::new(past.documents(selection).inspect(|found| {
+                if found.as_ref().is_ok_and(|(name, document)| !is_system(collection_of(name)) && is_undated(document))
+                {
+                    self.has_undated.store(true, Ordering::Relaxed);
+                }
+            })),
             None => Box::new(live_documents(self.node, selection).map(Ok)),
         }
     }
@@ -150,7 +172,7 @@ impl History {
         let selection = Selection::document(address.as_str());
         let state = self.state_at(&selection, at).await?;
         let (mut items, _) = block_in_place(|| state.reader().page(&selection, 1))?;
-        Ok((items.pop().map(|(_, resolved)| resolved), state.coverage))
+        Ok((items.pop().map(|(_, resolved)| resolved), state.coverage_of_read()))
     }
 
     /// Like [`Node::list`], at a moment. Read the next pages at `coverage.at`, so that all show the same state.
@@ -168,20 +190,26 @@ impl History {
         let (mut items, has_more) = block_in_place(|| state.reader().page(&selection, limit))?;
         items.iter_mut().for_each(|(name, _)| name.replace_range(..=collection.len(), ""));
         let next = items.last().filter(|_| has_more).map(|(id, _)| id.clone());
-        Ok(PastPage { items, next, coverage: state.coverage })
+        Ok(PastPage { items, next, coverage: state.coverage_of_read() })
     }
 
     pub(crate) async fn state_at(&self, selection: &Selection, moment: &Moment) -> Result<State, PastError> {
         let at = Time(self.time_of(moment).await?);
         if *moment == Moment::Now {
             let coverage = Coverage { at, complete: true, complete_from: Some(at), ..Coverage::default() };
-            return Ok(State { node: self.node.clone(), view: None, coverage, has_gap: false });
+            return Ok(State {
+                node: self.node.clone(),
+                view: None,
+                coverage,
+                has_gap: false,
+                has_undated: false.into(),
+            });
         }
         let (view, mut coverage) = self.view_at(selection, at.0, at.0).await?;
         let has_gap = !coverage.complete;
         coverage.clock_ahead = block_in_place(|| self.has_writes_ahead(&view, selection, at.0))?;
         coverage.complete &= !coverage.clock_ahead;
-        Ok(State { node: self.node.clone(), view: Some(view), coverage, has_gap })
+        Ok(State { node: self.node.clone(), view: Some(view), coverage, has_gap, has_undated: false.into() })
     }
 
     /// The coverage describes the time `at`. A node without history looks for a peer whose history reaches `from`.
@@ -200,8 +228,12 @@ impl History {
         view.trust_until(self.last_trusted_stamp(at)?);
         let complete = has_data && view.at(at).is_complete();
         let complete_from = view.complete_from().filter(|_| has_data).map(Time);
-        Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future, clock_ahead: false }))
+        Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future, ..Coverage::default() }))
     }
+}
+
+fn is_undated(document: &Document) -> bool {
+    document.cells().flat_map(|cell| cell.entries()).any(|entry| entry.at.is_raised() || entry.at.ms() < FIRST_WRITE_MS)
 }
 
 /// Copies documents of the live state. A copy shares its pages with the original.

@@ -190,3 +190,23 @@ async fn a_replay_shows_every_version_of_a_busy_document() {
     assert!(unwanted.next().await.is_none());
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_read_of_the_past_warns_of_a_write_whose_clock_was_far_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    jump(&node);
+    for name in ["c/changed", "c/deleted", "c/untouched"] {
+        put(&node, name, json!({ "v": 1 })).await;
+    }
+    let at = Time(HybridTime::end_of_ms(node.history().present().unwrap().ms())).to_string();
+    node.shutdown().await;
+    drop(node);
+
+    let node = start(dir.path()).await;
+    put(&node, "c/changed", json!({ "v": 2 })).await;
+    write(&node, "c/deleted", WriteBody::Delete).await;
+    for (name, is_undated) in [("c/changed", true), ("c/deleted", true), ("c/untouched", false)] {
+        assert_eq!(read_at(&node, name, &at).await.1.clock_behind, is_undated, "{name}");
+    }
+}
