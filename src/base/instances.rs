@@ -13,7 +13,7 @@ use crate::services::{BreakerState, Check, Health};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InstanceSpec {
-    /// The port that clients connect to. 0 means none.
+    /// The port that clients connect to. Only a registration through Consul's API or in Rust can have 0, for none.
     pub port: u16,
     /// The IP address or the host name that clients connect to. The default is the address of the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]

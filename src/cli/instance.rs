@@ -85,6 +85,7 @@ pub fn health(InstanceStatus { instance, reachable, .. }: &InstanceStatus) -> St
         status.answer.filter(|answer| answer.outcome != CheckOutcome::Passed).map(|answer| answer.to_string()),
         (status.breaker != BreakerState::Closed).then(|| format!("breaker {}", status.breaker)),
         status.lacks_recovery.then(|| "no recovery command for this service".to_owned()),
+        (instance.spec.port == 0).then(|| "no port".to_owned()),
         (!reachable).then(|| "node unreachable".to_owned()),
     ];
     let notes = Vec::from_iter(notes.into_iter().flatten()).join(", ");

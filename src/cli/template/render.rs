@@ -55,7 +55,7 @@ pub async fn render(client: &Client, path: &Path, used: &mut BTreeSet<Source>) -
 }
 
 impl Reader {
-    /// The available instances of a service.
+    /// The available instances of a service. A proxy would refuse its whole file for one instance without a port.
     fn service(&self, name: String, options: &Kwargs) -> Called {
         let (service, tag) = (Some(name), options.get("tag")?);
         let view = |InstanceStatus { instance, address, endpoint, .. }| {
@@ -66,7 +66,7 @@ impl Reader {
             })
         };
         let instances = self.instances(InstanceQuery { service, tag, available: Some(true), ..Default::default() })?;
-        Ok(Serde(Vec::from_iter(instances.into_iter().map(view))).into())
+        Ok(Serde(Vec::from_iter(instances.into_iter().filter(|it| it.instance.spec.port != 0).map(view))).into())
     }
 
     /// The names of the services that have instances.

@@ -164,6 +164,11 @@ impl OwnInstances {
         self.inbox.add(own);
     }
 
+    /// The instances with checks.
+    pub fn checked(&self) -> Vec<Arc<OwnInstance>> {
+        self.by_id.values().filter(|own| own.instance.spec.is_checked()).cloned().collect()
+    }
+
     /// The workflow that checks these instances until the node stops. Run it once.
     pub fn check<H: Host, P: Prober>(&self, host: H, prober: P) -> impl Future<Output = ()> + Send + use<H, P> {
         let (scheduler, instances, recoveries) = (Scheduler::new(host.clone()), BTreeMap::new(), VecDeque::new());
@@ -204,6 +209,27 @@ impl OwnInstance {
             results[*index] = *result;
         }
         Instance::clone(&self.instance).with_results(results)
+    }
+
+    /// Withdraws the passed checks of an earlier process if they are from before the boot of the host at `boot_ms`. The
+    /// program has ended since, and may not have started again. A restart of the node alone changes nothing.
+    pub fn withdraw_results_before(&self, host: &impl Host, boot_ms: u64) -> Result<(), WriteError> {
+        let (_results, now_ms) = (locked(&self.results), host.now().wall_ms);
+        let is_outdated = host.look(|replica| {
+            // A time in the future means that the clock was set back, as by a boot without a battery.
+            let since_boot = boot_ms..=now_ms.saturating_add(replica.config().max_clock_skew_ms);
+            let (state, name) = (replica.state(), format!("{INSTANCES}/{}", self.instance));
+            let cells = state.document(&name).into_iter().flat_map(|document| document.cells_of("checks"));
+            cells.flat_map(|cell| cell.valued()).any(|entry| {
+                *state.replica_table().id(entry.dot.slot()) != replica.id() && !since_boot.contains(&entry.at.ms())
+            })
+        });
+        let published = locked(&self.published).clone();
+        let passed = published.iter().enumerate().filter(|(_, result)| is_outdated && result.is_passing());
+        // A failed write must not leave the other checks passing.
+        let written =
+            Vec::from_iter(passed.map(|(index, _)| self.write_result(host, index, InstanceHealth::initial(false))));
+        written.into_iter().collect()
     }
 
     /// Takes a heartbeat for the check with this index. Writes only if the health changes. If that write fails, the

@@ -129,7 +129,8 @@ impl Zone {
         available.shuffle(&mut rand::rng());
         Ok((!available.is_empty()).then(|| match query.query_type {
             RecordType::SRV => {
-                let endpoints = available.iter().map(|it| (it.address(), it.instance.spec.port));
+                let endpoints =
+                    available.iter().map(|it| (it.address(), it.instance.spec.port)).filter(|(_, port)| *port != 0);
                 self.servers(distinct(endpoints).take(most), query)
             }
             _ => addresses(&Vec::from_iter(available.iter().map(|it| it.address())), query, most),

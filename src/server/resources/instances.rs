@@ -153,6 +153,10 @@ async fn list(req: ApiRequest) -> HandlerResult<InstancePage> {
 }
 
 async fn register(req: ApiRequest, spec: InstanceSpec) -> HandlerResult<Instance> {
+    if spec.port == 0 {
+        let cause = "clients cannot connect to the port 0: register the port on which the program listens";
+        return Err(ServiceError::Instance(cause.to_owned()).into());
+    }
     register_as(&req.node, &req.caller, (req.name(), req.second_name()), spec).await
 }
 

@@ -173,3 +173,10 @@ async fn script(name: &str, tools: &[&str]) {
     print!("{}", String::from_utf8_lossy(&output.stdout));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
+
+#[tokio::test]
+async fn an_instance_needs_a_port() {
+    let cluster = Cluster::start(1).await;
+    let refused = cli(&cluster[0], "service add web --port 0").await;
+    assert!(refused.code != Some(0) && refused.stderr.contains("the port 0"), "{refused:?}");
+}

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_core::document::{Address, Write};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::host::either;
@@ -214,6 +215,15 @@ impl Instances {
         Ok((address, instance))
     }
 
+    fn withdraw_results_before(&self, boot_ms: u64) {
+        let checked = self.catalog().own.checked();
+        for own in checked {
+            if let Err(error) = own.withdraw_results_before(&self.node, boot_ms) {
+                tracing::warn!(instance = %own.instance, %error, "cannot withdraw a result from before the boot");
+            }
+        }
+    }
+
     fn state(&self) -> &Discovery {
         &self.discovery
     }
@@ -244,6 +254,8 @@ impl Instances {
 
 /// Wakes the readers that wait for a change, and checks the instances of this node, until the node stops.
 pub(crate) async fn follow(instances: Instances) {
+    let (own, boot_ms) = (instances.clone(), instances.node.wall_ms().saturating_sub(boot_time().as_millis() as u64));
+    run_blocking(move || own.withdraw_results_before(boot_ms)).await;
     let checks = instances.discovery.catalog.lock().own.check(instances.node.clone(), instances.prober.clone());
     let changes = either(follow_documents(&instances), follow_unwritten(&instances));
     // The workflow yields by itself. With tokio's budget, it would poll thousands of due timers again and again.
@@ -321,6 +333,36 @@ mod tests {
 
     fn is_stored_as_passing(node: &Node) -> bool {
         node.instances().read("web", node.name(), "a").unwrap().1.status.is_passing()
+    }
+
+    #[tokio::test]
+    async fn an_instance_without_a_port_is_not_offered_beside_one_with_a_port() {
+        let node = Node::builder().start().await.unwrap();
+        node.instances().register("web", "a", InstanceSpec::new(0)).await.unwrap();
+        assert!(is_offered(&node));
+        node.instances().register("web", "b", InstanceSpec::new(80)).await.unwrap();
+        assert!(!is_offered(&node));
+    }
+
+    #[tokio::test]
+    async fn a_passed_check_outlasts_a_restart_of_the_node_but_no_boot_of_its_host() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = async || Node::builder().data_dir(dir.path()).store(crate::store::StoreKind::Redb).start().await;
+        let node = start().await.unwrap();
+        let spec = InstanceSpec { checks: vec![InstanceCheck::with_ttl(3_600_000)], ..InstanceSpec::new(80) };
+        node.instances().register("web", "a", spec).await.unwrap();
+        let before_ms = node.data().wall_ms();
+        node.instances().heartbeat("a", None, true).unwrap();
+        node.shutdown().await;
+        drop(node);
+
+        let node = start().await.unwrap();
+        node.instances().withdraw_results_before(before_ms);
+        assert!(is_stored_as_passing(&node));
+        node.instances().withdraw_results_before(node.data().wall_ms());
+        assert!(!is_stored_as_passing(&node));
+        node.instances().heartbeat("a", None, true).unwrap();
+        assert!(is_stored_as_passing(&node));
     }
 
     #[tokio::test]
