@@ -26,7 +26,7 @@ named! {
         RolledBack = 6 => "rolled_back",
         /// A policy was written or removed.
         PolicyChanged = 7 => "policy_changed",
-        /// The membership of a node changed.
+        /// A member joined, left, was lost or came back, or the voters changed.
         MemberChanged = 8 => "member_changed",
         /// A settled conflict is open again.
         Reopened = 9 => "reopened",
@@ -40,6 +40,10 @@ named! {
         Escalated = 13 => "escalated",
         /// An access token was created, revoked, edited or deleted.
         TokenChanged = 14 => "token_changed",
+        /// A VM has a new host.
+        VmMoved = 15 => "vm_moved",
+        /// An alert began to fire, or ended.
+        Alert = 16 => "alert",
     }
 }
 
@@ -206,7 +210,7 @@ mod tests {
             assert_eq!(kind.name().parse(), Ok(kind));
         }
         assert_eq!([0, 4].map(Kind::from_code), [None; 2]);
-        assert_eq!(Kind::from_code(15), None);
+        assert_eq!(Kind::from_code(17), None);
         assert!("solved".parse::<Kind>().is_err());
     }
 }

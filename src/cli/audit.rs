@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use folkmoot_client::Client;
-use folkmoot_client::view::short;
 use folkmoot_contract::AuditQuery;
-use folkmoot_core::clock::NodeId;
 use folkmoot_core::history::audit::RecordLine;
 use folkmoot_core::history::audit::mark::Summary;
 use folkmoot_core::history::audit::patterns::Patterns;
@@ -20,14 +18,16 @@ use jiff::Timestamp;
 use crate::shared_args::RemoteArgs;
 use crate::{input, time};
 
-/// Read and verify the audit.
+/// Show what has happened in the fleet, and verify these records.
 ///
-/// Each node records the conflicts that it found, how they were resolved, and who changed policies and members. The
-/// records form a chain. Each node signs the newest record of its chain, and the other nodes store this signature.
-/// These signed heads reveal if somebody changes a record later.
+/// Each node records lost members, new voters, moved VMs, alerts, conflicts, and who changed tokens, schemas and
+/// policies. The records form a chain. Each node signs the newest record of its chain, and the other nodes store this
+/// signature. These signed heads reveal if somebody changes a record later.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
+  folkmoot history audit ls --from -1h                 # the timeline of the last hour
+  folkmoot history audit ls --host ash                 # what happened to one host and its VMs
   folkmoot history audit tail                          # the last records, and new ones as they come
   folkmoot history audit ls --document vms/vm-1        # what happened to one document
   folkmoot history audit ls --conflict 4f0c --json     # the history of one conflict
@@ -49,10 +49,13 @@ pub enum AuditCommand {
         #[arg(long)]
         once: bool,
     },
-    /// List the records that meet every condition
+    /// Print the timeline: the records that meet every condition
     ///
-    /// The table shortens long details and the ids of nodes. --json prints them whole.
+    /// The table has a sentence for each record. --json prints all details.
     Ls {
+        /// Only records about the member or worker with this name
+        #[arg(long, value_name = "NAME")]
+        host: Option<String>,
         /// Only records of this conflict. Give its id, or at least the first 4 digits of the id
         #[arg(long, value_name = "ID")]
         conflict: Option<String>,
@@ -150,8 +153,9 @@ const PAGE: u64 = 1_000;
 pub async fn audit(RemoteArgs { api, command }: RemoteArgs<AuditCommand>, output: Output) -> Result<(), Error> {
     match command {
         AuditCommand::Tail { lines, once } => tail(&api.client()?, lines, once, output).await,
-        AuditCommand::Ls { conflict, document, prefix, field, kind, actor, period, newest, limit, node } => {
-            let asked = AuditQuery { conflict, document, prefix, field, kind, actor, newest, node, ..period.query() };
+        AuditCommand::Ls { host, conflict, document, prefix, field, kind, actor, period, newest, limit, node } => {
+            let asked =
+                AuditQuery { host, conflict, document, prefix, field, kind, actor, newest, node, ..period.query() };
             print(&api.client()?, asked, limit.unwrap_or(u64::MAX), output).await
         }
         AuditCommand::Verify { file: Some(file), offline, complete, .. } => {
@@ -208,12 +212,12 @@ async fn tail(client: &Client, lines: u64, once: bool, output: Output) -> Result
 }
 
 async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Output) -> Result<(), Error> {
-    let mut table = Table::new(["INDEX", "TIME", "KIND", "BY", "DOCUMENT", "DETAIL"]).wrap(&[5]);
+    let mut table = Table::new(["INDEX", "TIME", "KIND", "EVENT"]).wrap(&[3]);
     while left > 0 {
         asked.limit = Some(left.min(PAGE));
         let page = client.audit().list(&asked).await?;
-        for record in &page.items {
-            output.row(&mut table, record, cells(record))?;
+        for (index, record) in page.items.iter().enumerate() {
+            output.row(&mut table, record, cells(record, page.texts.get(index)))?;
             left -= 1;
         }
         // The node returned the full conflict id. Use it for the next pages, to avoid another search by prefix.
@@ -226,13 +230,12 @@ async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Ou
     output.table(table.if_empty("no records"))
 }
 
-fn cells(record: &RecordLine) -> [String; 6] {
-    let RecordLine { index, at_ms, kind, actor, document, field, conflict, detail, .. } = record;
+/// A node of version 0.3 sends no `text`.
+fn cells(record: &RecordLine, text: Option<&String>) -> [String; 4] {
+    let RecordLine { index, at_ms, kind, actor, document, detail, .. } = record;
     let time = format!("{:.0}", Timestamp::from_millisecond(at_ms.cast_signed()).unwrap_or_default());
-    let detail = (!detail.is_null()).then(|| brief(detail));
-    let detail: Vec<&str> = [field, conflict, &detail].into_iter().filter_map(Option::as_deref).collect();
-    let actor = if actor.parse::<NodeId>().is_ok() { short(actor) } else { actor };
-    [index.to_string(), time, kind.clone(), actor.to_owned(), document.clone().unwrap_or_default(), detail.join(" ")]
+    let plain = || format!("{actor} {} {}", document.as_deref().unwrap_or_default(), brief(detail));
+    [index.to_string(), time, kind.clone(), text.cloned().unwrap_or_else(plain)]
 }
 
 /// Prints the names of the columns, but only on a terminal. Programs expect one record per line and nothing else.

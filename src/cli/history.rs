@@ -19,7 +19,7 @@ use crate::{audit, time};
 /// The number of versions to request at once.
 const PAGE: u64 = 100;
 
-/// List the versions of a document, compare times, or read the audit.
+/// List the versions of a document, compare times, or read the timeline.
 ///
 /// Prints the newest version first: its time, the node that wrote it, and the values that it replaced. Pass a printed
 /// time to `get --at` or `restore --at` to select exactly that version. The document may be deleted.
@@ -181,7 +181,8 @@ pub struct RestoreArgs {
     dry_run: bool,
     /// Accept a time in the future, or a time at which the history is incomplete. Documents that the history lacks are
     /// then deleted. Also restore documents that have writes with a time in the future. The undo cannot bring their
-    /// values back. Also restore counters and texts if the node cannot reach a majority
+    /// values back. Also restore counters and texts if the node cannot reach a majority, and a schema or policy that
+    /// would delete documents or affect many of them
     #[arg(long)]
     force: bool,
     #[command(flatten)]

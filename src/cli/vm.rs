@@ -9,6 +9,7 @@ use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_fleet::vms::{FailoverMode, Migration, VmError, VmSpec};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, word_of};
+use jiff::Timestamp;
 use serde_json::json;
 
 use crate::shared_args::{HoldArgs, Id, KeyArg, RemoteArgs, amount, describe_id};
@@ -235,6 +236,7 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
             if vm.split {
                 output.say(format!("more than one worker reports that it runs VM {id}: stop all but one"));
             }
+            unconfirmed(&vm).for_each(|note| output.say(note));
             output.pretty(&vm)
         }
         VmCommand::Ls => {
@@ -303,14 +305,23 @@ fn end(id: &str, worker: &str, stopped: &VmStopped, host: Option<&str>) -> Strin
     }
 }
 
+fn unconfirmed(vm: &Vm) -> impl Iterator<Item = String> {
+    vm.unconfirmed.iter().map(|(worker, since_ms)| {
+        let since = since_ms.and_then(|ms| Timestamp::from_millisecond(ms.cast_signed()).ok());
+        let since = since.map(|at| format!(" since {at:.0}")).unwrap_or_default();
+        format!("{worker} has not confirmed the stop (silent{since})")
+    })
+}
+
 fn cells(vm: &Vm) -> [String; 4] {
     let lease = (vm.lease == Some(LeaseState::Unknown)).then_some("lease unknown");
     let kept = vm.keep_stopped.then_some(if vm.host.is_some() { "stopping" } else { "kept stopped" });
-    let manual = if vm.unreachable_hosts.is_empty() { "manual failover" } else { "manual failover, host UNREACHABLE" };
+    let is_lost = vm.unreachable_hosts.iter().any(|host| !vm.unconfirmed.contains_key(host));
+    let manual = if is_lost { "manual failover, host UNREACHABLE" } else { "manual failover" };
     let manual = Some(manual).filter(|_| !vm.failover.is_auto());
     let pin = vm.pinned_to.as_ref().map(|worker| format!("pinned to {worker}"));
-    let notes: Vec<&str> =
-        [vm.split.then_some("SPLIT"), kept, manual, pin.as_deref(), lease].into_iter().flatten().collect();
+    let notes = [vm.split.then_some("SPLIT"), kept, manual, pin.as_deref(), lease].into_iter().flatten();
+    let notes = Vec::from_iter(notes.map(str::to_owned).chain(unconfirmed(vm)));
     [vm.id.clone(), word_of(&json!(vm.power)), vm.host.clone().unwrap_or_default(), notes.join(", ")]
 }
 

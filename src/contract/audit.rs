@@ -24,6 +24,8 @@ pub struct AuditQuery {
     pub kind: Option<String>,
     /// Selects the records that this person or node caused.
     pub actor: Option<String>,
+    /// Selects the records about the member or worker with this name.
+    pub host: Option<String>,
     /// The start of the period, in milliseconds since the Unix epoch.
     pub since_ms: Option<u64>,
     /// The end of the period, in milliseconds since the Unix epoch.
@@ -41,6 +43,9 @@ pub struct AuditQuery {
 pub struct AuditPage {
     /// The matching records.
     pub items: Vec<RecordLine>,
+    /// A sentence about each of these records, in the same order. The wording may change.
+    #[serde(default)]
+    pub texts: Vec<String>,
     /// The position of the next page. More pages can follow even if this page is short or empty.
     pub next: Option<u64>,
     /// The conflict's id in full, if the request names a conflict.

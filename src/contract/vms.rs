@@ -171,8 +171,12 @@ pub struct Vm {
     pub supervised_on: BTreeSet<String>,
     /// The host's lease, as the answering node knows it.
     pub lease: Option<LeaseState>,
-    /// True if several workers report that they run the VM.
+    /// True if several workers report that they run the VM, without those in `unconfirmed`.
     pub split: bool,
+    /// The former hosts that have not confirmed the stop of the VM, and are silent. This is normal after a failover.
+    /// Each comes with the beginning of its silence in milliseconds since the Unix epoch, if this node knows it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unconfirmed: BTreeMap<String, Option<u64>>,
     /// The workers in `host` and `running_on` whose node is unreachable, or whose heartbeat has expired.
     pub unreachable_hosts: BTreeSet<String>,
     /// The most urgent fact about the VM.
@@ -189,7 +193,7 @@ pub type Vms = Page<Vm>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum VmCondition {
-    /// Several workers report that they run the VM.
+    /// Several workers report that they run the VM, and the former hosts among them are not silent.
     Split,
     /// The host's lease ran out before the host reported a stop.
     Expired,

@@ -104,7 +104,7 @@ pub enum WriteError {
         /// The id of the conflict.
         id: String,
     },
-    /// A VM cannot be deleted while a host runs it, because the lock of the host would remain.
+    /// A VM cannot be deleted or listed as stopped while a host runs it, because it would keep running.
     #[error("{host} runs {address}; nothing was written")]
     Runs {
         /// The position of the failed write in its batch, counted from 0.
@@ -187,6 +187,9 @@ pub enum DefinitionError {
     /// The definition is well formed, but cannot be used. The text says why.
     #[error("{0}")]
     Unusable(String),
+    /// The definition would delete documents, or change many of them. The text says what it would do.
+    #[error("{0}")]
+    NeedsForce(String),
 }
 
 impl WriteError {

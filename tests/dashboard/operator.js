@@ -20,7 +20,7 @@ const PAGES = {
   locks: 'deployer',
   services: /passed on node-1, unchanged for /,
   checkpoints: 'full',
-  audit: 'member changed',
+  timeline: 'node-2 joined',
 };
 
 await withFleet(3, async ({ nodes, page, proxy, open }) => {

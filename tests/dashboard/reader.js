@@ -22,7 +22,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
     changes: 'apps/web',
     locks: 'deployer',
     services: 'database',
-    audit: `tokens/${reader.id}`,
+    timeline: `tokens/${reader.id}`,
     'documents?collection=apps': 'web:1.0',
     'document?name=apps/web': 'web:1.0',
   };

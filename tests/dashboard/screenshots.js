@@ -8,7 +8,7 @@ import { addWork } from './workload.js';
 const SIZES = { wide: { width: 1280, height: 800 }, narrow: { width: 375, height: 720 } };
 const PAGES = [
   'members', 'conflicts', 'changes', 'documents?collection=apps', 'workers', 'tasks', 'vms', 'locks', 'services',
-  'checkpoints', 'alerts', 'audit', 'vm?id=vm-2',
+  'checkpoints', 'alerts', 'timeline', 'vm?id=vm-2',
 ];
 
 await withFleet(3, async ({ nodes, page, proxy, open }) => {

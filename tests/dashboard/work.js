@@ -48,6 +48,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await checkAccess(page);
   await page.getByRole('link', { name: '1 unavailable' }).click();
   await shows(rows('Services'), 'Service', ['payments']);
+  await page.getByRole('link', { name: '3 all' }).click();
   await shows(rows('Instances'), 'Endpoint', ['10.0.0.7:80']);
 
   // Tasks: counts, filters, and both kinds of retry.
@@ -124,6 +125,13 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await see('now', cells(row('Members', 'node-2'), 'Last contact'));
   await see(/^([4-9]|\d\d) s ago|min ago/, cells(row('Members', 'node-3'), 'Last contact'));
 
+  await row('Members', 'node-3').getByRole('link').click();
+  await see('node-3 is unreachable', rows('Timeline'));
+  await page.locator('dd').getByRole('link', { name: 'web' }).waitFor();
+  await checkAccess(page);
+
+  const isFiring = async () => (await ask(first, 'GET', 'cluster')).alerts.some(({ kind }) => kind === 'vm_split');
+  await until('the split has its alert', isFiring);
   await open('alerts');
   const { advice } = (await ask(first, 'GET', 'alerts')).alerts.find(({ kind }) => kind === 'vm_split');
   await see(`What to do: ${advice.replaceAll('`', '')}`, row('Alerts', 'vm_split'));

@@ -118,7 +118,7 @@ fn explains(fault: &Fault, roles: Roles, host: usize, alert: &Alert) -> bool {
         "no_quorum" => lacks_quorum(&host),
         "voter_lost" => host_of(&alert.subject).is_some_and(is_cut_off),
         "lag" => host_of(&alert.subject).is_some_and(|other| separates(fault, roles, host, other)),
-        "vm_split" => hits_vm(),
+        "vm_split" | "vm_unconfirmed" => hits_vm(),
         // A node without a quorum does not learn that a lease was renewed.
         "vm_down" => hits_vm() || lacks_quorum(&host),
         "not_joined" => host == fault.down && fault.outage == Outage::Replacement,

@@ -50,6 +50,8 @@ pub enum Liveness {
 /// Something that happened outside the replica.
 #[derive(Clone, Debug)]
 pub enum Input {
+    /// The node has seen routine events, such as an alert. The audit records them.
+    Observed(Vec<crate::history::audit::Entry>),
     /// A link to a peer is open.
     LinkUp {
         /// The other node.

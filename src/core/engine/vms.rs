@@ -19,12 +19,28 @@ pub struct VmIndex {
     by_worker: BTreeMap<Arc<str>, BTreeSet<Arc<str>>>,
     by_vm: BTreeMap<Arc<str>, Box<[Arc<str>]>>,
     with_ended_lease: BTreeSet<Arc<str>>,
+    /// A VM has no host between two runs, so its document does not show a move.
+    last_hosts: BTreeMap<Arc<str>, Arc<str>>,
+}
+
+/// A VM has a new host.
+#[derive(Debug)]
+pub(super) struct Move {
+    pub from: Arc<str>,
+    pub to: Arc<str>,
+    /// False if the old host still reports that it runs the VM.
+    pub is_stop_confirmed: bool,
 }
 
 impl VmIndex {
     /// The names of the documents of the VMs that may run on this worker.
     pub fn on(&self, worker: &str) -> impl Iterator<Item = &Arc<str>> {
         self.by_worker.get(worker).into_iter().flatten()
+    }
+
+    /// True if the VM with this document has a host, or a worker that has not reported its stop.
+    pub fn may_run(&self, vm: &str) -> bool {
+        self.by_vm.contains_key(vm)
     }
 
     /// The names of the documents that record the end of a lease.
@@ -44,7 +60,7 @@ impl VmIndex {
     }
 
     /// Call this after the document of a VM has changed.
-    pub(super) fn reread(&mut self, vm: &Arc<str>, state: &State, schemas: &Schemas) {
+    pub(super) fn reread(&mut self, vm: &Arc<str>, state: &State, schemas: &Schemas) -> Option<Move> {
         let (schema, is_wanted) = (schemas.of(COLLECTION).0, |field: &str| FIELDS.contains(&field));
         let mut view =
             state.document(vm).and_then(|it| DocumentView::of_fields(it, schema, state.replica_table(), &is_wanted));
@@ -53,11 +69,12 @@ impl VmIndex {
         } else {
             self.with_ended_lease.remove(vm);
         }
+        let moved = self.follow_host(vm, view.as_ref());
         let values = view.iter().flat_map(|view| view.fields.values());
         let values = values.flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice));
         let workers: BTreeSet<&str> = values.filter_map(Json::as_str).collect();
         if self.by_vm.get(vm).into_iter().flatten().map(|worker| &**worker).eq(workers.iter().copied()) {
-            return;
+            return moved;
         }
         for worker in self.by_vm.remove(vm).unwrap_or_default() {
             if self.by_worker.get_mut(&worker).is_some_and(|vms| vms.remove(vm) && vms.is_empty()) {
@@ -72,6 +89,18 @@ impl VmIndex {
         };
         let workers: Box<[_]> = workers.into_iter().map(enter).collect();
         self.by_vm.extend((!workers.is_empty()).then(|| (vm.clone(), workers)));
+        moved
+    }
+
+    fn follow_host(&mut self, vm: &Arc<str>, view: Option<&DocumentView>) -> Option<Move> {
+        let Some(DocumentView { fields, .. }) = view else { return self.last_hosts.remove(vm).and(None) };
+        let mut running_on = fields.get("running_on").and_then(Json::as_array).into_iter().flatten();
+        let (last, host) = (self.last_hosts.get(vm), fields.get("host").and_then(Json::as_str));
+        // After a start of this node, a VM whose lease has ended still names its last host.
+        let to = host.or_else(|| running_on.clone().next().filter(|_| last.is_none())?.as_str());
+        let to: Arc<str> = to.filter(|to| last.is_none_or(|last| **last != **to))?.into();
+        let from = self.last_hosts.insert(vm.clone(), to.clone())?;
+        Some(Move { is_stop_confirmed: !running_on.any(|worker| worker.as_str() == Some(&from)), from, to })
     }
 }
 

@@ -27,7 +27,7 @@ pub struct BuiltIn {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltIn; 40] = [
+pub static BUILT_INS: [BuiltIn; 42] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
         .advise("Start the other voters, or repair the network. `folkmoot voters` marks the unreachable ones"),
@@ -43,9 +43,10 @@ pub static BUILT_INS: [BuiltIn; 40] = [
     ),
     event("set_back", Warning, Quorum, "The disk of this voter was set back")
         .advise("Find out who restored the disk. Check that `folkmoot voters` lists this node again"),
-    state("partition", Warning, Members, "This node cannot reach some members")
-        .after(10)
-        .advise("Start these members, or repair the network. `folkmoot members peers` shows the errors"),
+    state("partition", Warning, Members, "This node cannot reach some members").after(10).advise(
+        "Start these members, or repair the network. `folkmoot members peers` shows the errors, and `folkmoot \
+         history audit ls --from -1h` what has happened",
+    ),
     state("not_joined", Warning, Members, "This node does not have the data of its cluster")
         .after(60)
         .advise("Check that a member runs, and that this host reaches it. See `folkmoot status`"),
@@ -89,6 +90,9 @@ pub static BUILT_INS: [BuiltIn; 40] = [
         .advise("Free some space, or remove the cause. Do this before you restart the node"),
     state("history_damaged", Warning, Storage, "A file of this node's history is damaged")
         .advise("Check the disk. Then delete history/*.damaged in the data directory"),
+    state("history_short", Warning, Storage, "Too many percent of `history_age` were deleted for lack of room")
+        .above(90.0)
+        .advise("Raise `history_size`, lower `history_age`, or declare busy fields with `history = false`"),
     // A node that was down has an old checkpoint. It gets a minute to write a new one.
     state("checkpoint_stale", Warning, Checkpoints, "The last checkpoint is too many intervals old")
         .above(3.0)
@@ -116,8 +120,12 @@ pub static BUILT_INS: [BuiltIn; 40] = [
             "`folkmoot conflicts ledger DOCUMENT` shows the fields and the writes. Send these writes to one node, or \
              give the fields a type that merges",
         ),
-    state("vm_split", Critical, Work, "Several workers report that they run one VM")
+    state("vm_unconfirmed", Warning, Work, "A VM has moved, and its silent old worker has not confirmed the stop")
         .after(2)
+        .advise("Start that host again, or make sure that it is off and report the stop with `folkmoot vm stop`"),
+    // After a boot, the node of the old host is back before its supervisor can confirm the stop.
+    state("vm_split", Critical, Work, "Several live workers report that they run one VM")
+        .after(9)
         .advise("End the VM on the worker that does not own it, and report that with `folkmoot vm stop`"),
     // A standby gets some time to take over.
     state("vm_down", Warning, Work, "A VM should run, but no worker has its lease")

@@ -136,6 +136,14 @@ fn last_contact_ms(replica: &Replica, id: &NodeId, now: Now) -> Option<u64> {
     if replica.membership().wants_link(id) { direct.or(reported) } else { direct.into_iter().chain(reported).min() }
 }
 
+/// The time of the last word from a member, in ms since 1970. `None` if this process knows of none.
+pub(crate) fn silent_since_ms(replica: &Replica, id: &NodeId, now: Now) -> Option<u64> {
+    let peer = replica.peers().get(id).filter(|peer| peer.replica.is_some());
+    let direct = peer.map(|peer| now.wall_ms.saturating_sub(now.mono_ms().saturating_sub(peer.heard_ms)));
+    let reported = replica.clock_reports().heard_until(id).ms();
+    direct.max(Some(reported).filter(|ms| *ms > 0 && replica.members().is_present(id)))
+}
+
 /// The writes that a member has, as far as the node `own` knows.
 fn clock_of<'r>(replica: &'r Replica, own: NodeId, id: &NodeId) -> Option<&'r Clock> {
     if *id == own {

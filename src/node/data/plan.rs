@@ -3,7 +3,7 @@
 use std::cell::{LazyCell, OnceCell};
 
 use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
-use folkmoot_core::document::{Address, DocumentView, Patch, PatchError, Revision, Schema, Write, path};
+use folkmoot_core::document::{Address, DocumentView, Edit, Patch, PatchError, Revision, Schema, Write, path};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::vms;
 use json_patch::PatchOperation;
@@ -50,6 +50,39 @@ pub(crate) fn refuse_frozen(
         }
     }
     Ok(())
+}
+
+/// Refuses to list a VM as stopped while a worker holds it, because the write would not stop it. A missing or unknown
+/// power state reads as stopped too.
+pub(crate) fn refuse_false_stop(replica: &Replica, index: usize, write: &DocumentWrite) -> Result<(), WriteError> {
+    const FIELD: &str = "power_state";
+    if !replica.vms().may_run(write.address.as_str()) {
+        return Ok(());
+    }
+    let is_off = |value: &Json| value != vms::Power::Running.name() && value != vms::Power::Paused.name();
+    let stops = match &write.body {
+        // A put keeps the state if it does not name it.
+        WriteBody::Put(fields) => fields.get(FIELD).is_some_and(is_off),
+        WriteBody::Replace(fields) | WriteBody::Restore(fields) => fields.get(FIELD).is_none_or(is_off),
+        WriteBody::MergePatch(patch) => patch.get(FIELD).is_some_and(is_off),
+        WriteBody::Edits(edits) => edits.iter().rfind(|edit| edit.field() == FIELD).is_some_and(|edit| match edit {
+            Edit::Set { value, .. } => is_off(value),
+            _ => true,
+        }),
+        WriteBody::JsonPatch(patch) => {
+            let mut fields = Json::Object(replica.view(write.address.as_str()).map(|it| it.fields).unwrap_or_default());
+            // A copy can double the document, so it is not tried here. The list of VMs ignores such a false stop.
+            let has_copy = patch.0.iter().any(|step| matches!(step, PatchOperation::Copy(_)));
+            !has_copy && json_patch::patch(&mut fields, &patch.0).is_ok() && is_off(&fields[FIELD])
+        }
+        WriteBody::Delete => false,
+    };
+    let view = stops.then(|| replica.view(write.address.as_str())).flatten();
+    let vm = view.map(|view| vms::Vm::of(write.address.id(), &view.fields, Vec::new()));
+    match vm.and_then(|vm| vm.host.filter(|host| vm.running_on.contains(host))) {
+        Some(host) => Err(WriteError::Runs { index, address: write.address.clone(), host }),
+        None => Ok(()),
+    }
 }
 
 /// Gives access to a document as it was before a write.

@@ -1,12 +1,15 @@
 //! Shows VMs together with the state of their hosts.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_contract::{Vm, VmCondition, VmState, VmSummary};
+use folkmoot_fleet::presence::Presence;
 use folkmoot_fleet::vms::{Power, VmError};
-use folkmoot_fleet::{Host, vms};
+use folkmoot_fleet::{Host, vms, workers};
 
 use crate::Vms;
+use crate::cluster::lag::silent_since_ms;
 use crate::data::DataNode;
 use crate::data::read::page;
 use crate::fleet::workers::Workers;
@@ -46,6 +49,12 @@ impl Vms {
         })?)
     }
 
+    /// The VMs with these ids, unless they are gone.
+    pub(crate) fn statuses_of(&self, ids: &[String]) -> Vec<Vm> {
+        let mut hosts = LazyCell::new(|| Hosts::of(&self.0.host));
+        ids.iter().filter_map(|id| Some(hosts.status(self.get(id).ok()?))).collect()
+    }
+
     fn all_statuses(&self, after: Option<&str>) -> impl Iterator<Item = Vm> {
         let mut hosts = Hosts::of(&self.0.host);
         let documents = self.0.host.documents(vms::COLLECTION, after);
@@ -77,7 +86,27 @@ impl<'a> Hosts<'a> {
         };
         let hosts = vm.host.iter().chain(&vm.running_on);
         let unreachable = hosts.filter(|host| self.is_unreachable(host) || is_silent(host)).cloned().collect();
-        status_of(vm, unreachable)
+        let former = vm.running_on.iter().filter(|worker| vm.host.iter().any(|host| host != *worker));
+        let unconfirmed = former.filter_map(|worker| self.silence(&vm, worker)).collect();
+        status_of(vm, unreachable, unconfirmed)
+    }
+
+    /// The worker with the beginning of its silence, unless something suggests that it still runs the VM.
+    fn silence(&mut self, vm: &vms::Vm, worker: &str) -> Option<(String, Option<u64>)> {
+        let known = Workers::of(self.node).get(worker).ok();
+        let (is_lost, since_ms) = self.node.look(|replica| {
+            let holders = Presence::WORKER.holders(replica, &format!("{}/{worker}", workers::COLLECTION));
+            let members = replica.members().current().filter(|(_, member)| member.name == worker).map(|(id, _)| *id);
+            let nodes = holders.iter().map(|holder| holder.node).chain(members);
+            let lost = Vec::from_iter(nodes.filter(|node| !replica.membership().is_reached(node)));
+            // While a node gets the heartbeats, the document has only the time of the first one.
+            let last_beat_ms = known.as_ref().filter(|_| holders.is_empty()).and_then(|known| known.heartbeat_ms);
+            let since_ms = lost.iter().filter_map(|node| silent_since_ms(replica, node, self.node.now())).max();
+            (!lost.is_empty(), since_ms.or(last_beat_ms))
+        });
+        // A supervisor sends heartbeats. Another program need not, so only the loss of its node counts.
+        let has_no_beat = (is_lost || vm.supervised_on.contains(worker)) && !known.is_some_and(|known| known.alive);
+        (has_no_beat || self.is_unreachable(worker)).then(|| (worker.to_owned(), since_ms))
     }
 
     /// A worker that never registered sends no heartbeats for its VMs. Only its lease shows that it is gone.
@@ -88,20 +117,22 @@ impl<'a> Hosts<'a> {
 }
 
 /// Converts a VM to its API form.
-fn status_of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>) -> Vm {
-    let (split, is_expired) = (vm.is_split(), vm.is_expired());
+fn status_of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>, unconfirmed: BTreeMap<String, Option<u64>>) -> Vm {
+    let (split, is_expired) = (vm.running_on.len() - unconfirmed.len() > 1, vm.is_expired());
     let vms::Vm { id, power, host, migration, size, disks, network, snapshots, hidden_snapshots, pinned_to, .. } = vm;
     let vms::Vm { restarts, running_on, running_under, supervised_on, keep_stopped, failover, lease, stale, .. } = vm;
     let power = match power {
         _ if is_expired => VmState::Expired,
         Power::Running => VmState::Running,
         Power::Paused => VmState::Paused,
+        // A node that had not heard of the start may have accepted this write.
+        Power::Stopped if host.as_ref().is_some_and(|host| running_on.contains(host)) => VmState::Running,
         Power::Stopped => VmState::Stopped,
     };
     let condition = match power {
         _ if split => VmCondition::Split,
         VmState::Expired => VmCondition::Expired,
-        _ if !unreachable_hosts.is_empty() => VmCondition::Unreachable,
+        _ if unreachable_hosts.iter().any(|host| !unconfirmed.contains_key(host)) => VmCondition::Unreachable,
         _ if migration.is_some() => VmCondition::Migrating,
         VmState::Running => VmCondition::Running,
         VmState::Paused => VmCondition::Paused,
@@ -126,6 +157,7 @@ fn status_of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>) -> Vm {
         supervised_on,
         lease,
         split,
+        unconfirmed,
         unreachable_hosts,
         condition,
         stale,

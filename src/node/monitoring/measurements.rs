@@ -45,7 +45,11 @@ impl Monitor {
     pub fn metrics(self: &Arc<Self>) -> Vec<Metric> {
         let mut metrics = engine_metrics(self);
         let splits = self.node.state.conflicts.split_brains();
-        metrics.push(counter("folkmoot_split_brain_total", "VMs that two hosts ran at the same time", splits));
+        metrics.push(counter(
+            "folkmoot_split_brain_total",
+            "VMs that started before their old host reported a stop",
+            splits,
+        ));
         metrics.extend(Recovery::ALL.map(|kind| {
             let help = "Requests to this node that brought back earlier values";
             let count = self.node.state.conflicts.recoveries(kind);

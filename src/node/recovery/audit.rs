@@ -7,8 +7,9 @@ use folkmoot_core::engine::audit::{ChainImportError, Verified};
 use folkmoot_core::history::audit::export::ExportError;
 use folkmoot_core::history::audit::mark::ROLLBACK_KINDS;
 use folkmoot_core::history::audit::survey::Patterns;
-use folkmoot_core::history::audit::{Imported, Page, Query, SignedHead, Window, rollback_points};
+use folkmoot_core::history::audit::{Imported, Page, Query, Record, SignedHead, Window, rollback_points};
 
+use super::audit_text::describe;
 use crate::Broken;
 use crate::data::DataNode;
 
@@ -33,7 +34,7 @@ pub enum AuditError {
     Broken(#[from] Broken),
 }
 
-/// The signed log of conflicts and decisions. A `node` argument selects the imported audit of another node.
+/// The signed log of events, conflicts and decisions. A `node` argument selects the imported audit of another node.
 #[derive(Clone, Debug)]
 pub struct Audit {
     node: DataNode,
@@ -57,6 +58,16 @@ impl Audit {
     /// Records of this node's audit, or of an imported one.
     pub fn list(&self, node: Option<&str>, query: &Query) -> Result<Page, AuditError> {
         self.audited(node, |replica, id| replica.audit().page(id, query))
+    }
+
+    /// A sentence about each record, for a person.
+    pub fn describe(&self, records: &[Record]) -> Vec<String> {
+        let name_of = |actor: &str| {
+            let Ok(id) = actor.parse::<NodeId>() else { return actor.to_owned() };
+            let name = self.node.inner.replica.read().members().get(&id).map(|member| member.name.clone());
+            name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.short().to_string())
+        };
+        records.iter().map(|record| describe(record, &name_of(&record.actor))).collect()
     }
 
     /// Checks an audit against its signed heads. Uses all signed heads that this node knows.

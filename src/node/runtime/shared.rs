@@ -79,6 +79,7 @@ impl Holder {
             Input::PersistFailed { .. } => ("persist failed", 0),
             Input::Forged { .. } => ("forged", 0),
             Input::Checked(_) => ("rules checked", 0),
+            Input::Observed(_) => ("events observed", 0),
             Input::Tick => ("tick", 0),
         };
         Self::Input { kind, bytes }

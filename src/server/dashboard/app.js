@@ -8,7 +8,6 @@ import { link, route } from './route.js';
 import { compact, time } from './parts/text.js';
 import { empty, failure, html } from './parts/view.js';
 import { Alerts } from './pages/alerts.js';
-import { Audit } from './pages/audit.js';
 import { Changes } from './pages/changes.js';
 import { Checkpoints } from './pages/checkpoints.js';
 import { Conflict } from './pages/conflict.js';
@@ -21,6 +20,7 @@ import { Members } from './pages/members.js';
 import { Overview } from './pages/overview.js';
 import { Services } from './pages/services.js';
 import { Tasks } from './pages/tasks.js';
+import { Timeline } from './pages/timeline.js';
 import { Vm } from './pages/vm.js';
 import { Vms } from './pages/vms.js';
 import { Worker } from './pages/worker.js';
@@ -30,7 +30,7 @@ import { Workers } from './pages/workers.js';
 const GROUPS = [
   { Overview, Members, Conflicts, Changes, Documents },
   { Workers, Tasks, VMs: Vms, Locks, Services },
-  { Checkpoints, Alerts, Audit },
+  { Checkpoints, Alerts, Timeline },
 ];
 const PAGES = Object.entries(Object.assign({ Conflict, Document, VM: Vm, Worker }, ...GROUPS));
 const toggleEditing = () => (editing.value = !editing.value);

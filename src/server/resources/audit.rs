@@ -24,6 +24,7 @@ static PREFIX: Parameter =
 static FIELD: Parameter = Parameter::text("field", 512, "Only records of this field.");
 static KIND: Parameter = Parameter::text("kind", 256, "Only records of these kinds, separated by commas.");
 static ACTOR: Parameter = Parameter::text("actor", 256, "Only actions of this person or node.");
+static HOST: Parameter = Parameter::text("host", 256, "Only records about the member or worker with this name.");
 static SINCE: Parameter = Parameter::number("since_ms", "Only records since this time, in milliseconds since 1970.");
 static UNTIL: Parameter = Parameter::number("until_ms", "Only records before this time, in milliseconds since 1970.");
 static NEWEST: Parameter = Parameter::flag("newest", "List the newest records first.");
@@ -32,7 +33,7 @@ static NODE: Parameter =
     Parameter::text("node", 64, "The id of another node. Use its imported audit instead of this node's own.");
 
 static QUERY: &[&Parameter] =
-    &[&NODE, &CONFLICT, &DOCUMENT, &PREFIX, &FIELD, &KIND, &ACTOR, &SINCE, &UNTIL, &NEWEST, &AFTER, &LIMIT];
+    &[&NODE, &CONFLICT, &DOCUMENT, &PREFIX, &FIELD, &KIND, &ACTOR, &HOST, &SINCE, &UNTIL, &NEWEST, &AFTER, &LIMIT];
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/audit", "readAudit", read)
@@ -159,6 +160,7 @@ async fn query(req: &ApiRequest) -> Result<Query, Problem> {
         field: text(&FIELD),
         kinds,
         actor: text(&ACTOR),
+        host: text(&HOST),
         from_ms: req.params.integer(&SINCE),
         until_ms: req.params.integer(&UNTIL),
         newest_first: req.params.flag(&NEWEST),
@@ -170,8 +172,9 @@ async fn query(req: &ApiRequest) -> Result<Query, Problem> {
 async fn read(req: ApiRequest) -> HandlerResult<AuditPage> {
     let query = query(&req).await?;
     let audit::Page { records, next, unreadable } = req.node.audit().list(req.params.text(&NODE), &query)?;
+    let texts = req.node.audit().describe(&records);
     let items = records.into_iter().map(RecordLine::from).collect();
-    Ok(AuditPage { items, next, conflict: query.conflict, unreadable })
+    Ok(AuditPage { items, texts, next, conflict: query.conflict, unreadable })
 }
 
 async fn verify(req: ApiRequest) -> HandlerResult<AuditReport> {

@@ -97,6 +97,24 @@ async fn the_command_line_runs_and_stops_a_vm() {
 }
 
 #[tokio::test]
+async fn no_plain_write_lists_a_held_vm_as_stopped() {
+    let cluster = cluster(1).await;
+    let http = &cluster[0].http;
+    let token = run(http, "ash", 600_000, 0).await.ok()["token"].as_u64().unwrap();
+    for state in [json!("stopped"), json!("off"), Value::Null] {
+        http.ask("PATCH", "/v1/docs/vms/7", &[], json!({ "power_state": state })).await.refused(423, "held");
+    }
+    http.put("vms/7", json!({ "power_state": "stopped" })).await.refused(423, "held");
+    http.ops("vms/7", json!([{ "field": "power_state", "set": "stopped" }])).await.refused(423, "held");
+    let json_patch = [("content-type", "application/json-patch+json")];
+    let removal = json!([{ "op": "remove", "path": "/power_state" }]).to_string().into_bytes();
+    http.send("PATCH", "/v1/docs/vms/7", &json_patch, removal).await.unwrap().refused(423, "held");
+    http.ask("PATCH", "/v1/docs/vms/7", &[], json!({ "power_state": "paused" })).await.ok();
+    stop(http, "ash", token).await.ok();
+    http.put("vms/7", json!({ "power_state": "stopped" })).await.ok();
+}
+
+#[tokio::test]
 async fn the_majority_takes_over_a_vm_after_the_lease_and_a_split_brain_is_detected() {
     const LEASE_MS: u64 = 3_000;
     let cluster = cluster(5).await;
@@ -120,12 +138,12 @@ async fn the_majority_takes_over_a_vm_after_the_lease_and_a_split_brain_is_detec
     assert!(asked.elapsed() >= Duration::from_millis(LEASE_MS), "before its lease ended: {:?}", asked.elapsed());
     assert!(taken["token"].as_u64().unwrap() > token);
 
-    // Ash continued to run the VM. After the partition, all nodes list this as a critical conflict.
+    // Ash continued to run the VM. After the partition, all nodes list this as a conflict.
     let healed = Instant::now();
     cluster.heal().await;
     for node in cluster.running() {
         until("the split is listed", LIMIT, async || {
-            let listed = listed(&node.http, "&severity=critical&collection=vms").await;
+            let listed = listed(&node.http, "&collection=vms").await;
             if listed.len() == 1 { Ok(()) } else { Err(format!("{listed:?}")) }
         })
         .await;
@@ -136,7 +154,7 @@ async fn the_majority_takes_over_a_vm_after_the_lease_and_a_split_brain_is_detec
         let refused = stop(&cluster[2].http, worker, wrong).await.refused(409, "not-holder");
         assert!(refused.contains("nothing was changed"), "{refused}");
     }
-    assert_eq!(listed(majority, "&severity=critical&collection=vms").await.len(), 1);
+    assert_eq!(listed(majority, "&collection=vms").await.len(), 1);
     assert_eq!(majority.get("/v1/vms/7").await.ok()["split"], true);
     let found = cluster[4].http.metric("folkmoot_split_brain_total").await;
     assert!(found >= 1.0, "{found}");
@@ -144,7 +162,7 @@ async fn the_majority_takes_over_a_vm_after_the_lease_and_a_split_brain_is_detec
     assert_eq!(stopped["released"], false, "oak has the lock, so nothing is released");
     cluster.agree().await;
     for node in cluster.running() {
-        assert_eq!(listed(&node.http, "&severity=critical&collection=vms").await, [] as [Value; 0]);
+        assert_eq!(listed(&node.http, "&collection=vms").await, [] as [Value; 0]);
         let vm = node.http.get("/v1/vms/7").await.ok();
         assert_eq!((&vm["host"], &vm["power"], &vm["running_on"]), (&json!("oak"), &json!("running"), &json!(["oak"])));
     }

@@ -9,3 +9,4 @@ mod history;
 pub mod history_cluster;
 mod s3;
 mod shipping;
+mod timeline;

@@ -14,6 +14,7 @@ use super::imported_chains::{ChainImportError, ImportedChains};
 use super::recorded_conflicts::{self, RecordedConflicts};
 use super::rows::Rows;
 use super::signed_heads::{self, SignedHeads};
+use super::timeline::Budget;
 use super::tokens::RecordedTokens;
 use super::turnover::Turnover;
 use crate::engine::conflicts::Documents;
@@ -53,6 +54,7 @@ pub struct Audit {
     pub(super) tokens: RecordedTokens,
     pub(super) flood: Flood,
     pub(super) turnover: Turnover,
+    pub(super) timeline: Budget,
     pub(super) counts: Counts,
     /// False until startup is complete. Events during startup are not recorded, because they are already in the store.
     pub(super) awake: bool,
@@ -131,6 +133,7 @@ impl Audit {
             tokens: RecordedTokens::new(),
             flood: Flood::default(),
             turnover: Turnover::default(),
+            timeline: Budget::default(),
             counts: Counts::default(),
             awake: false,
             recalled: false,
@@ -279,6 +282,7 @@ impl Audit {
         self.record_incidents(cx);
         self.recall_within(cx);
         self.close_groups(cx);
+        self.record_left_out(cx);
         self.retain_if_old(cx);
     }
 

@@ -6,6 +6,7 @@
 //! | [`look`] | reads, exports and verifies chains |
 //! | [`retain`] | removes the oldest records |
 //! | [`flood`], [`turnover`] | group the records of conflicts and of ephemeral members if there are many |
+//! | [`timeline`] | records lost members, moved VMs and alerts, within a budget |
 //! | [`signed_heads`] | stores the signed chain heads of all members |
 //! | [`imported_chains`] | stores imported chains of other nodes |
 //! | [`events`], [`decisions`], [`tokens`] | turn events into records |
@@ -30,6 +31,7 @@ pub(crate) mod recorded_conflicts;
 mod retain;
 mod rows;
 pub(crate) mod signed_heads;
+mod timeline;
 mod tokens;
 mod turnover;
 

@@ -117,7 +117,9 @@ impl Replica {
                 ToCheck::Collection(collection.to_owned())
             }
             Some((vms::COLLECTION, _)) => {
-                self.vms.reread(name, &self.state, &self.schemas);
+                if let Some(moved) = self.vms.reread(name, &self.state, &self.schemas) {
+                    self.audit.record_move(name, &moved, &mut lend!(audit, self, now));
+                }
                 ToCheck::Nothing
             }
             Some((POLICIES, policy)) => {

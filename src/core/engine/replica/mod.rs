@@ -209,6 +209,9 @@ impl Replica {
                     self.out.raise(Incident::Forged { replica: (&replica).into(), seq }, now);
                 }
             }
+            Input::Observed(events) => {
+                events.into_iter().for_each(|event| self.audit.record_event(event, &mut lend!(audit, self, now)));
+            }
             Input::Checked(broken) => self.detect(now, |conflicts, cx| conflicts.on_checked(broken, cx)),
             Input::Tick => self.on_tick(now),
         }
@@ -338,14 +341,13 @@ impl Replica {
     }
 
     fn schedule(&mut self, now: Now) {
-        let has_work = self.conflicts.is_behind()
-            || self.indexes.has_backlog(&self.config.hooks)
+        let has_work = self.indexes.has_backlog(&self.config.hooks)
             || self.fences.has_released()
             || self.sync.has_work()
             || self.cuts.has_work()
             || self.collector.has_work(&self.state);
         let votes_us = if has_work { 0 } else { self.votes.due_us(&self.conflicts, self.membership()) };
-        let conflicts_us = votes_us.min(self.conflicts.across_due_us());
+        let conflicts_us = votes_us.min(self.conflicts.across_due_us()).min(self.conflicts.waiting_due_us(now));
         let timers_us = self.heartbeat_due_us.min(self.collect_due_us).min(self.consensus.due_us());
         let writes_us = self.group.due_us(&self.config.limits).min(self.out.commit.due_us());
         let at_us = conflicts_us.min(timers_us).min(writes_us).max(now.mono_us + 1);

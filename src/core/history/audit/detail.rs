@@ -13,6 +13,8 @@ pub const DETAIL_DEPTH_MAX: usize = 32;
 
 /// The ids of the nodes that wrote the concurrent values, as text.
 pub const NODES: &str = "nodes";
+/// The names of the hosts that an event is about.
+pub const HOSTS: &str = "hosts";
 /// The new value.
 pub const VALUE: &str = "value";
 /// The resolver that settled the conflict.

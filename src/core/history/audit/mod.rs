@@ -48,6 +48,7 @@ pub(crate) mod walk;
 
 pub use archive::Archive;
 pub use chain::{Chain, Head};
+pub use detail::HOSTS;
 pub use export::export;
 pub use finding::{Finding, Report};
 pub use folkmoot_base::audit::Kind;

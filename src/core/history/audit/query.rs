@@ -1,6 +1,9 @@
 //! Finds records that match a query, page by page.
 
+use serde_json::Value;
+
 use super::Kind;
+use super::detail::HOSTS;
 use super::index::{Index, Probe, bit_of, hash_of};
 use super::record::{Record, RecordRef};
 
@@ -27,6 +30,8 @@ pub struct Query {
     pub kinds: Vec<Kind>,
     /// Selects the records that this person or node caused.
     pub actor: Option<String>,
+    /// Selects the records about the member or worker with this name.
+    pub host: Option<String>,
     /// The start of the time range, inclusive.
     pub from_ms: Option<u64>,
     /// The end of the time range, exclusive.
@@ -78,6 +83,7 @@ impl Query {
             && (self.kinds.is_empty() || self.kinds.contains(&record.kind))
             && self.from_ms.is_none_or(|from| record.at_ms >= from)
             && self.until_ms.is_none_or(|until| record.at_ms < until)
+            && self.host.as_ref().is_none_or(|host| is_about(record, host))
     }
 
     /// Returns one page. `span` is the range of the chain's record indexes, with an exclusive end. `index` must hold
@@ -122,6 +128,13 @@ impl Query {
         }
         row.map_or(0, |row| row.len())
     }
+}
+
+/// The records of joins and ends have the members in `name` or `names`.
+fn is_about(record: &RecordRef<'_>, host: &str) -> bool {
+    let names_it = |value: &Value| value == host || value.as_array().is_some_and(|all| all.iter().any(|it| it == host));
+    matches!(record.kind, Kind::MemberChanged | Kind::VmMoved | Kind::Alert)
+        && record.detail_value().is_ok_and(|detail| [HOSTS, "name", "names"].iter().any(|key| names_it(&detail[key])))
 }
 
 #[cfg(test)]
@@ -176,6 +189,7 @@ mod tests {
                 field,
                 kinds,
                 actor,
+                host: None,
                 from_ms,
                 until_ms,
                 newest_first,

@@ -7,7 +7,7 @@ use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::history::archive::{Changed, Selection, View};
-use folkmoot_fleet::{capacity, services, workers};
+use folkmoot_fleet::{capacity, services, tasks, vms, workers};
 
 use super::versions::previous;
 use super::{Moment, PAGE_BYTES_MAX, PastError};
@@ -20,7 +20,8 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 impl History {
     /// Lists up to `limit` changes since a moment, the newest first. `after` is the time and the document in the `next`
-    /// of the previous page. System documents appear only if `selection` names their collection.
+    /// of the previous page. System documents appear only if `selection` names their collection, and internal
+    /// fields only if it names their document.
     pub async fn changes(
         &self,
         selection: &Selection,
@@ -45,7 +46,7 @@ impl History {
                     return Ok(RecentChanges { items, next: last, coverage });
                 }
                 last = Some(format!("{},{}", Time(writes[0].at), writes[0].document));
-                let Some(change) = self.change(&view, writes)? else { continue };
+                let Some(change) = self.change(&view, writes, selection.exact)? else { continue };
                 let values = change.diff.fields.iter().flat_map(|field| field.before.iter().chain(&field.after));
                 bytes += values.map(text_bytes).sum::<usize>();
                 items.push(change);
@@ -55,10 +56,14 @@ impl History {
     }
 
     /// All `writes` have the same stamp and document. Returns `None` if readers saw no change.
-    fn change(&self, view: &View, writes: &[Changed]) -> Result<Option<RecentChange>, PastError> {
+    fn change(&self, view: &View, writes: &[Changed], is_named: bool) -> Result<Option<RecentChange>, PastError> {
         let Changed { at, document, .. } = &writes[0];
-        let fields_at =
-            |at| self.version(view, document, at).map(|resolved| resolved.map(|resolved| resolved.view.fields));
+        let is_shown = |field: &str| is_named || !is_internal_field(collection_of(document), field);
+        let fields_at = |at| {
+            let mut fields = self.version(view, document, at)?.map(|resolved| resolved.view.fields);
+            fields.iter_mut().for_each(|fields| fields.retain(|field, _| is_shown(field)));
+            Ok::<_, PastError>(fields)
+        };
         let diff = DocumentDiff::between(document, fields_at(previous(*at))?.as_ref(), fields_at(*at)?.as_ref());
         let by = names_of(&self.node.inner.replica.read(), writes.iter().map(|write| write.writer.node));
         Ok(diff.map(|diff| RecentChange { at: Time(*at), by, diff }))
@@ -69,4 +74,15 @@ impl History {
 fn is_bookkeeping(collection: &str) -> bool {
     is_system(collection)
         || [workers::COLLECTION, capacity::COLLECTION, services::COLLECTION, services::INSTANCES].contains(&collection)
+}
+
+/// The tokens and clocks with which the nodes protect the runs of VMs and tasks.
+fn is_internal_field(collection: &str, field: &str) -> bool {
+    match collection {
+        vms::COLLECTION => ["running_under", "supervised_under"].contains(&field),
+        tasks::COLLECTION => {
+            ["pushed_clock", "ended_clock", "ended_under", "agent_present_at", "agent_heartbeat"].contains(&field)
+        }
+        _ => false,
+    }
 }

@@ -2,12 +2,14 @@
 //!
 //! | check | refuses a write if | exempt |
 //! |---|---|---|
-//! | `check_request` | its document is reserved, or it is an unusable definition | all but [`Origin::Client`] |
+//! | `check_request` | its document is reserved, or it is an unusable definition | all but [`Origin::Client`] and [`Origin::Forced`] |
+//! | `check_effects` | it is a schema or policy that would delete documents, or affect many | all but [`Origin::Client`] |
 //! | `check_node` | the node is stopping or locked out, or its disk has failed | |
 //! | `check_room` | the disk is full | deletions, and small essential writes |
 //! | `admit` | the store stays far behind | urgent writes, and those that cannot wait |
 //! | `check_vms` | it deletes a VM that runs | |
 //! | `check_step` | the node has begun to stop, or a repeat of the request came first | |
+//! | | it lists a VM as stopped that a worker holds | all but [`Origin::Client`] |
 //! | | it changes a frozen field | [`Origin::Upkeep`] |
 //!
 //! Then [`resolve`](crate::data::plan::resolve) checks the preconditions, and the engine checks its fences, the size
@@ -19,12 +21,12 @@ use std::sync::atomic::Ordering;
 use folkmoot_core::document::collections::{self, Property};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::presence::changes_only_presence;
-use folkmoot_fleet::vms::Vms;
+use folkmoot_fleet::vms::{self, Vms};
 
 use super::apply::Transaction;
 use super::{DocumentWrite, WriteBody, WriteError};
 use crate::data::DataNode;
-use crate::data::plan::refuse_frozen;
+use crate::data::plan::{refuse_false_stop, refuse_frozen};
 use crate::data::reserved::{check_plain, check_schema_change};
 
 /// The approximate size of a write in the log, without its values.
@@ -41,6 +43,8 @@ const LOCKED_OUT: &str = "this node has an old cluster key, so the key was rotat
 pub(crate) enum Origin {
     /// A client, or the program that embeds the node.
     Client,
+    /// A client that accepts what its schema or policy does to the documents.
+    Forced,
     /// The code that owns a built-in collection, and so may write its reserved documents. Also an import or a restore,
     /// which checks each document as a whole before its first write.
     Owner,
@@ -51,13 +55,21 @@ pub(crate) enum Origin {
 impl DataNode {
     /// Reads the replica, so the caller must not hold its lock.
     pub(super) fn check_request(&self, origin: Origin, writes: &[DocumentWrite]) -> Result<(), WriteError> {
-        if origin != Origin::Client {
+        if !matches!(origin, Origin::Client | Origin::Forced) {
             return Ok(());
         }
         writes.iter().enumerate().try_for_each(|(index, write)| {
             check_plain(self, index, &write.address, (&write.body).into())?;
             check_schema_change(self, index, &write.address, (&write.body).into())
         })
+    }
+
+    /// Reads whole collections, so it can take seconds.
+    pub(super) async fn check_effects(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+        for (index, write) in writes.iter().enumerate() {
+            self.check_effect(index, &write.address, (&write.body).into()).await?;
+        }
+        Ok(())
     }
 
     /// Fails if this node takes no writes at all: not even deletions and essential ones.
@@ -118,7 +130,12 @@ impl DataNode {
         if *origin == Origin::Upkeep {
             return Ok(());
         }
-        writes.iter().enumerate().try_for_each(|(index, write)| refuse_frozen(replica, index, write, writes))
+        writes.iter().enumerate().try_for_each(|(index, write)| {
+            if *origin == Origin::Client && write.address.collection() == vms::COLLECTION {
+                refuse_false_stop(replica, index, write)?;
+            }
+            refuse_frozen(replica, index, write, writes)
+        })
     }
 
     /// Must run again under the replica's lock. Otherwise a write could come after the last flush.

@@ -9,13 +9,14 @@ use folkmoot_contract::{AlertList, AlertNotification, AlertRules, AlertSeverity,
 use folkmoot_core::clock::{ClusterId, Millis};
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::conflict::policy::{Escalate, To};
-use folkmoot_core::engine::{Now, Replica};
-use folkmoot_fleet::alerts::{Alert, Condition, Evaluator, HostFacts, MetricRule, Sample, Sampler};
+use folkmoot_core::engine::{Input, Now, Replica};
+use folkmoot_fleet::alerts::{Alert, BUILT_INS, Condition, Evaluator, HostFacts, MetricRule, Sample, Sampler};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 
 use super::limits::Gauges;
 use super::settings::AlertSettings;
+use super::timeline::Timeline;
 use super::views::{health, rule_view, view};
 use super::webhook::Outbox;
 use crate::Metric;
@@ -25,6 +26,7 @@ use crate::monitoring::Monitor;
 use crate::monitoring::measurements::{WORKER_METRIC, without_worker_metrics};
 use crate::monitoring::scrape::Scrape;
 use crate::runtime::driver::{ConflictEvent, ConflictListener};
+use crate::runtime::log_budget::LogBudget;
 use crate::runtime::metrics::{Metrics, MetricsReader, counter, gauge, labelled};
 use crate::runtime::shared::block_in_place;
 
@@ -55,6 +57,8 @@ pub(crate) struct Alerting {
 struct State {
     sampler: Sampler,
     evaluator: Evaluator,
+    timeline: Timeline,
+    log_budget: LogBudget,
     /// The measurements of the last sample.
     lag_ms: u64,
     clock_ahead_ms: u64,
@@ -200,7 +204,15 @@ impl Alerts {
         let (sample, cluster_id) = self.sample(&mut state);
         (state.lag_ms, state.clock_ahead_ms) = (sample.lag_ms, sample.clock_ahead_ms);
         let changes = state.evaluator.evaluate(sample.conditions, self.monitor.node.now());
-        changes.iter().for_each(log);
+        for alert in &changes {
+            // The user's own rules must not crowd out the built-in alerts.
+            let is_built_in = BUILT_INS.iter().any(|built_in| built_in.kind == alert.condition.kind);
+            let notice = "further alerts of your own rules are not logged in this minute: see `folkmoot alerts`";
+            if is_built_in || state.log_budget.take(self.monitor.node.inner.started.elapsed(), notice) {
+                log(alert);
+            }
+            state.timeline.on_alert(alert, self.monitor.node.id(), self.monitor.node.now());
+        }
         let resolved = changes.into_iter().filter(|alert| alert.state == AlertState::Resolved);
         let unsent = state.evaluator.active().into_iter().filter(|alert| self.alerting().outbox.lacks(alert));
         for alert in resolved.chain(unsent) {
@@ -226,6 +238,7 @@ impl Alerts {
             is_locked_out: locked_out.is_some(),
             missed_rotation: missed.collect(),
         };
+        state.timeline.look(&replica, now);
         let mut sample = state.sampler.sample(&replica, &facts, now);
         let of_host = [locked_out, monitor.members.second_cluster_condition(now), monitor.checkpoints.condition()];
         sample.conditions.extend(of_host.into_iter().flatten().chain(monitor.members.keys().old_key_condition()));
@@ -291,7 +304,10 @@ pub(crate) async fn evaluate_regularly(monitor: Arc<Monitor>) {
             sampled = Some(Instant::now());
             alerts.sample_metrics().await;
         }
-        drop(alerts.evaluate());
+        let events = alerts.evaluate().timeline.take();
+        if !events.is_empty() {
+            let _ = monitor.node.inner.with_replica(|replica, now| replica.handle(Input::Observed(events), now));
+        }
         let until_sample = every.zip(sampled).map(|(every, at)| every.saturating_sub(at.elapsed()));
         tokio::select! {
             () = tokio::time::sleep(until_sample.unwrap_or_default()), if until_sample.is_some() => {}

@@ -2,13 +2,14 @@
 //!
 //! `settings` reads the user's file. `handle` evaluates the rules, and `views` shows the results. `webhook` sends
 //! notifications. `inspection` reads documents in the background, to find the conditions of `work`, `jobs` and
-//! `limits`.
+//! `limits`. `timeline` turns alerts, lost members and new voters into records of the audit.
 
 mod handle;
 mod inspection;
 mod jobs;
 pub mod limits;
 mod settings;
+mod timeline;
 mod views;
 mod webhook;
 mod work;

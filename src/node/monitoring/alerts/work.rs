@@ -7,11 +7,13 @@ use folkmoot_core::conflict::{Conflict, Status};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::rule::Severity;
 use folkmoot_core::engine::{Now, Replica};
+use folkmoot_core::history::audit::HOSTS;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
 use folkmoot_fleet::services::{self, Health, Service, ServiceError, read_service};
 use folkmoot_fleet::tasks::queue_index::QueueActivity;
 use folkmoot_fleet::vms::{self, ONE_HOST, Vm};
+use serde_json::json;
 
 use super::inspection::{condition, quoted, time};
 use crate::cluster::access::{AccessTokens, TOKENS_MAX};
@@ -31,24 +33,26 @@ const BUSY_PATIENCE: f64 = 12.0;
 const NOTICE_MS_MAX: u64 = 14 * 86_400_000;
 
 pub(super) fn conflicts(monitor: &Monitor) -> Vec<Condition> {
-    let (mut splits, mut others, mut after) = (Vec::new(), BTreeMap::new(), None::<String>);
+    let (mut doubled, mut others, mut after) = (Vec::new(), BTreeMap::new(), None::<String>);
     loop {
         let replica = monitor.node.inner.replica.read();
-        // Only a broken rule can be critical, and such a conflict is always open.
+        // A broken rule is always an open conflict.
         let page: Vec<&Conflict> = replica.conflicts().with_status(Status::Open, after.as_deref()).take(PAGE).collect();
-        for conflict in page.iter().filter(|conflict| conflict.severity == Severity::Critical) {
+        for conflict in &page {
             match (conflict.document.split_once('/'), conflict.rule.as_deref()) {
-                (Some((vms::COLLECTION, id)), Some(ONE_HOST)) if splits.len() < CONFLICTS_MAX => {
-                    let view = replica.view(&conflict.document);
-                    splits.extend(view.map(|view| split(&Vm::of(id, &view.fields, Vec::new()))));
+                (Some((vms::COLLECTION, id)), Some(ONE_HOST)) if doubled.len() < CONFLICTS_MAX => {
+                    doubled.push(id.to_owned());
                 }
-                _ if others.len() < CONFLICTS_MAX => drop(others.insert(conflict.document.clone(), critical(conflict))),
+                _ if conflict.severity == Severity::Critical && others.len() < CONFLICTS_MAX => {
+                    others.insert(conflict.document.clone(), critical(conflict));
+                }
                 _ => {}
             }
         }
-        let Some(last) = page.get(PAGE - 1) else { return splits.into_iter().chain(others.into_values()).collect() };
+        let Some(last) = page.get(PAGE - 1) else { break };
         after = Some(last.id.clone());
     }
+    Vms::of(&monitor.node).statuses_of(&doubled).iter().filter_map(without_stop).chain(others.into_values()).collect()
 }
 
 fn critical(Conflict { id, document, rule, .. }: &Conflict) -> Condition {
@@ -57,12 +61,29 @@ fn critical(Conflict { id, document, rule, .. }: &Conflict) -> Condition {
     condition("conflict_critical", document, text, advice)
 }
 
-fn split(vm: &Vm) -> Condition {
+/// The condition of a VM whose former host has not reported its stop.
+fn without_stop(vm: &folkmoot_contract::Vm) -> Option<Condition> {
     let (id, owner) = (&vm.id, vm.host.as_deref().unwrap_or("no worker"));
-    let extra = vm.running_on.iter().find(|worker| Some(*worker) != vm.host.as_ref()).map_or("", String::as_str);
-    let count = vm.running_on.len();
-    let text = format!("the VM {id} may run on {count} workers: {owner} owns it, but {extra} has reported no stop");
-    condition("vm_split", id, text, format!("{}, and check the disk of the VM", report_stop(vm, extra)))
+    let advice = |worker: &str| report_stop(id, worker, vm.running_under.get(worker).copied());
+    let is_extra = |worker: &&String| Some(*worker) != vm.host.as_ref() && !vm.unconfirmed.contains_key(*worker);
+    let found = if vm.split {
+        let (extra, count) = (vm.running_on.iter().find(is_extra)?, vm.running_on.len());
+        let text = format!("the VM {id} may run on {count} workers: {owner} owns it, but {extra} has reported no stop");
+        condition("vm_split", id, text, format!("{}, and check the disk of the VM", advice(extra)))
+    } else {
+        let (former, since_ms) = vm.unconfirmed.first_key_value()?;
+        let silence =
+            since_ms.map_or_else(|| "is silent".to_owned(), |ms| format!("has been silent since {}", time(ms)));
+        let text = format!("the VM {id} has moved to {owner}, and {former} has not confirmed the stop. It {silence}");
+        condition("vm_unconfirmed", id, text, format!("{}, or start that host again", advice(former)))
+    };
+    Some(about(found, &vm.running_on))
+}
+
+/// Lets the timeline list the alert under these hosts.
+fn about(mut condition: Condition, hosts: &impl serde::Serialize) -> Condition {
+    condition.details.insert(HOSTS.to_owned(), json!(hosts));
+    condition
 }
 
 pub(super) fn vms_down(monitor: &Monitor) -> Option<Vec<Condition>> {
@@ -76,7 +97,10 @@ pub(super) fn vms_down(monitor: &Monitor) -> Option<Vec<Condition>> {
         let (id, worker) = (&vm.id, vm.host.as_ref().or(vm.running_on.first())?);
         let manual = if vm.failover.is_auto() { "" } else { ", and its failover is manual" };
         let text = format!("the VM {id} is down, or runs without a lease: the lease of {worker} has ended{manual}");
-        Some(condition("vm_down", id, text, format!("{}, and start a supervisor", report_stop(&vm, worker))))
+        // A worker that has reported the stop without a quorum still has the lease, but no entry in `running_under`.
+        let token = vm.running_under.get(worker).copied().or(vm.lease_ended.map(|end| end.token));
+        let advice = format!("{}, and start a supervisor", report_stop(id, worker, token));
+        Some(about(condition("vm_down", id, text, advice), &[worker]))
     };
     Some(all.filter_map(|vm| if vm.is_expired() { expired(vm) } else { not_started(&vm) }).collect())
 }
@@ -105,13 +129,12 @@ fn not_started(vm: &Vm) -> Option<Condition> {
         }
     };
     let advice = format!("{advice}. To leave the VM off, run `folkmoot vm stop {}`", quoted(id));
-    Some(condition("vm_down", id, format!("the VM {id} should run, but {cause}"), advice))
+    let hosts = Vec::from_iter(vm.pinned_to.as_ref().or(last));
+    Some(about(condition("vm_down", id, format!("the VM {id} should run, but {cause}"), advice), &hosts))
 }
 
-fn report_stop(vm: &Vm, worker: &str) -> String {
-    // A worker that has reported the stop without a quorum still has the lease, but no entry in `running_under`.
-    let token = vm.running_under.get(worker).copied().or(vm.lease_ended.map(|end| end.token)).unwrap_or_default();
-    let command = format!("folkmoot vm stop {} --worker {} --token {token}", quoted(&vm.id), quoted(worker));
+fn report_stop(id: &str, worker: &str, token: Option<u64>) -> String {
+    let command = format!("folkmoot vm stop {} --worker {} --token {}", quoted(id), quoted(worker), token.unwrap_or(0));
     format!("Make sure that the VM has ended on {worker}. Then run `{command}`")
 }
 

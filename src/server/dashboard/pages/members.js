@@ -6,9 +6,10 @@ import { byName, stateOf } from '../parts/fleet.js';
 import { Listing, PagedTable } from '../parts/listing.js';
 import { duration, names, number, time } from '../parts/text.js';
 import { badge, html, shown } from '../parts/view.js';
+import { hostLink } from './timeline.js';
 
 const MEMBER = {
-  Member: (member) => html`${member.name} ${member.self && html`<span class="muted">this node</span>`}`,
+  Member: (member) => hostLink(member.name, member.self && [' ', html`<span class="muted">this node</span>`]),
   State: (member) => badge(stateOf(member)),
   Voter: ({ voter }) => (voter ? badge('voter', 'busy') : html`<span class="muted">no</span>`),
   Address: ({ addresses }) => html`<span title=${addresses.join('\n')}>${addressOf(addresses)}</span>`,

@@ -58,6 +58,8 @@ function Verdict({ firing, work }) {
   </div>`;
 }
 
+/** The findings and the alerts about VMs say more about this rule. */
+const needsChoice = ({ rule }) => rule !== 'one host runs a vm';
 const over = (list) => (conflicts.value.data.hasMore[list] ? 'Over ' : '');
 
 /** Lists what is wrong and what to do, the most urgent first. */
@@ -69,7 +71,7 @@ function findings(members, voters, firing, work) {
   const subject = (some) => `${names(some.toSorted(byName).map(({ name }) => name))} ${some[1] ? 'are' : 'is'}`;
   const away = members.filter(isAway);
   const behind = members.filter((member) => isReached(member) && member.behind);
-  const [waiting, notReady] = [conflicts.value.data?.waiting.length, lag.value.data.not_ready?.[0]];
+  const [waiting, notReady] = [conflicts.value.data?.waiting.filter(needsChoice).length, lag.value.data.not_ready?.[0]];
   const serious = firing.filter(({ severity }) => severity !== 'info');
   const found = [
     notReady && {
@@ -82,6 +84,7 @@ function findings(members, voters, firing, work) {
       title: `${subject(away)} unreachable`,
       advice: 'A host is down, or the network is cut. Both sides can still write, so their data can differ. ' +
         'Run `folkmoot doctor` on each unreachable host. The nodes merge their writes when they connect again.',
+      page: 'timeline',
     },
     voters?.quorum === false && {
       tone: 'bad',

@@ -5,7 +5,7 @@ import { link } from '../route.js';
 import { Tiles } from '../parts/counts.js';
 import { PagedTable } from '../parts/listing.js';
 import { duration, many } from '../parts/text.js';
-import { badge, documentLink, html, shown } from '../parts/view.js';
+import { badge, Card, documentLink, html, shown } from '../parts/view.js';
 
 /** A cluster checks at most this many services, so one answer has all of them. */
 const SERVICES_MAX = 1_000;
@@ -80,22 +80,25 @@ export function servicesOf(instances) {
   });
 }
 
-function Instances() {
-  return shown(useInstances(), ({ items }) => items.length > 0 && html`
-    <div class="card"><${PagedTable} label="Instances" columns=${INSTANCE_COLUMNS}
-      rows=${[...items].sort((a, b) => a.available - b.available)} /></div>`);
-}
-
-export function Services({ state = '' }) {
+/** A tile counts services, as the overview does: those with instances, and those outside the fleet. */
+export function Services({ state = '', host = '' }) {
+  const [outside, instances] = [useServices(), useInstances()];
   const urgency = (service) => Object.keys(SERVICE_TONES).indexOf(stateOfService(service));
-  const isWanted = (service) => !state || stateOfService(service) === state;
-  return shown(useServices(), ({ items, next }) => html`
-    <${Tiles} counts=${serviceCounts(items.map(stateOfService))} tones=${SERVICE_TONES} current=${state}
-      linkTo=${(state) => link('services', { state })} />
-    ${next && html`<p class="note">This page shows only the first ${SERVICES_MAX} services.</p>`}
-    <div class="card"><${PagedTable} label="Services" columns=${COLUMNS}
-      rows=${items.filter(isWanted).sort((a, b) => urgency(b) - urgency(a))}
-      none=${state ? 'No service has this state.' : 'No services outside the fleet. See `folkmoot service add`.'} />
-    </div>
-    <${Instances} />`);
+  return shown(outside, ({ items, next }) => shown(instances, ({ items: all }) => {
+    const states = new Map(servicesOf(all).map(({ name, state }) => [name, state]));
+    const services = items.filter((service) => !host && (!state || stateOfService(service) === state));
+    const rows = all.filter((it) => (!host || it.node === host) &&
+      (!state || states.get(it.service.toLowerCase()) === state));
+    const none = state || host ? 'No service matches.' : 'No services. See `folkmoot service add`.';
+    return html`
+      <${Tiles} counts=${serviceCounts([...items.map(stateOfService), ...states.values()])} tones=${SERVICE_TONES}
+        current=${state} linkTo=${(state) => link('services', { state })} />
+      ${next && html`<p class="note">This page shows only the first ${SERVICES_MAX} services.</p>`}
+      ${(services.length > 0 || !rows.length) && html`<div class="card"><${PagedTable} label="Services"
+        columns=${COLUMNS} rows=${services.sort((a, b) => urgency(b) - urgency(a))} none=${none} /></div>`}
+      ${rows.length > 0 && html`<${Card} title="${many(rows.length, 'instance')}${host && ` on ${host}`}">
+        <${PagedTable} label="Instances" columns=${INSTANCE_COLUMNS}
+          rows=${rows.sort((a, b) => a.available - b.available)} />
+      <//>`}`;
+  }));
 }

@@ -5,7 +5,8 @@ import { link } from '../route.js';
 import { bytes, names, pairs } from '../parts/text.js';
 import { badge, Card, code, html, prose, shown, Table } from '../parts/view.js';
 import { ChangeList } from './changes.js';
-import { hostsOf, sizeOf, trouble, VM_TONES, vmBadge } from './vms.js';
+import { hostLink } from './timeline.js';
+import { hostsOf, sizeOf, trouble, unconfirmed, VM_TONES, vmBadge } from './vms.js';
 
 const ADVICE = {
   split: 'Two copies can damage the disks. End the VM’s process on each host without the lease. Then report that ' +
@@ -22,6 +23,10 @@ export function Vm({ id = '' }) {
     ${trouble(vm) && html`<div class="verdict ${VM_TONES[vm.condition]}">
       <h2>${trouble(vm)}</h2><p>${prose(ADVICE[vm.condition])}</p>
     </div>`}
+    ${Object.keys(vm.unconfirmed ?? {}).map((host) => html`<p class="note">
+      This VM has moved to ${vm.host}, and ${unconfirmed(vm, host)}. Start that host again, or make sure that it is off
+      and report the stop with ${code('folkmoot vm stop')}.
+    </p>`)}
     ${vm.stale?.length > 0 && html`<p class="note">This node cannot reach a quorum, so the host may have changed.</p>`}
     <div class="siblings">
       <${Card} title=${[id, ' ', vmBadge(vm)]} more=${[link('document', { name }), 'Document']}>${facts(vm)}<//>
@@ -49,10 +54,10 @@ function facts(vm) {
 }
 
 const hostColumns = (vm) => ({
-  Host: (host) => html`<a href=${link('vms', { search: host })}>${host}</a>${' '}
+  Host: (host) => html`${hostLink(host)}${' '}
     ${vm.unreachable_hosts.includes(host) && badge('unreachable', 'warn')}`,
-  Reports: (host) => (vm.running_on.includes(host) ? 'running' : 'not running'),
-  Lease: (host) => (host === vm.host ? badge(vm.lease) : badge('no_lease', 'bad')),
+  Reports: (host) => (unconfirmed(vm, host) ? 'nothing' : vm.running_on.includes(host) ? 'running' : 'not running'),
+  Lease: (host) => (host === vm.host ? badge(vm.lease) : badge('no_lease', unconfirmed(vm, host) ? 'idle' : 'bad')),
   Supervised: (host) => (vm.supervised_on.includes(host) ? 'yes' : 'no'),
   Token: (host) => vm.running_under[host],
 });

@@ -4,7 +4,7 @@ import { BUSY, useAnswer } from '../api.js';
 import { link, submitTo } from '../route.js';
 import { Tiles, total } from '../parts/counts.js';
 import { Listing } from '../parts/listing.js';
-import { bytes, cut, many, names, number } from '../parts/text.js';
+import { bytes, cut, many, names, number, time } from '../parts/text.js';
 import { badge, Card, html, Table } from '../parts/view.js';
 
 export const VM_TONES = {
@@ -32,13 +32,21 @@ export const trouble = (vm) => ({
   unreachable: `Its host ${names(vm.unreachable_hosts)} is unreachable`,
 })[vm.condition];
 
+/** Describes a former host that is silent. That is normal after a failover. */
+export function unconfirmed(vm, host) {
+  const since = vm.unconfirmed?.[host];
+  return since !== undefined && `${host} has not confirmed the stop (silent${since ? ` since ${time(since)}` : ''})`;
+}
+
 const COLUMNS = {
   VM: vmLink,
   State: (vm) => [vmBadge(vm), vm.stale?.length > 0 && badge('stale', 'warn')],
   Host: (vm) => [
-    hostsOf(vm).map((host, index) => html`${index > 0 && ', '}<a href=${link('vms', { search: host })}>${host}</a>
+    hostsOf(vm).filter((host) => !unconfirmed(vm, host)).map((host, index) => html`
+      ${index > 0 && ', '}<a href=${link('vms', { search: host })}>${host}</a>
       ${vm.condition !== 'unreachable' && vm.unreachable_hosts.includes(host) && [' ', badge('unreachable', 'warn')]}`),
     vm.migration && ` → ${vm.migration.to}`,
+    Object.keys(vm.unconfirmed ?? {}).map((host) => html`<p class="muted sentence">${unconfirmed(vm, host)}</p>`),
   ],
   Lease: ({ lease }) => lease,
   Size: sizeOf,

@@ -12,7 +12,7 @@ export function Listing(props) {
   return html`<${Pages} key=${withQuery(props.path, props.query ?? {})} ...${props} />`;
 }
 
-function Pages({ path, query, cursor = 'after', watch, everyMs, pauseMs, note, none, ...table }) {
+function Pages({ path, query, cursor = 'after', watch, everyMs, pauseMs, note, none, rowsOf, ...table }) {
   const [cursors, setCursors] = useState([]);
   const url = withQuery(path, { ...query, limit: ROWS_MAX, [cursor]: cursors.at(-1) });
   const answer = useAnswer(url, { watch, everyMs, pauseMs });
@@ -24,7 +24,7 @@ function Pages({ path, query, cursor = 'after', watch, everyMs, pauseMs, note, n
       ${page.stale && html`<p class="note">This node cannot reach a quorum, so this list may be out of date.</p>`}
       ${page.warning && html`<p class="note">${prose(page.warning)}</p>`}
       ${note?.(page)}
-      <${Table} ...${table} rows=${page.items} none=${noneOf(page)} />`)}
+      <${Table} ...${table} rows=${rowsOf?.(page) ?? page.items} none=${noneOf(page)} />`)}
     <${Pager} page=${cursors.length} hasNext=${next != null}
       turn=${(step) => setCursors(step > 0 ? [...cursors, next] : cursors.slice(0, -1))} />
   </div>`;

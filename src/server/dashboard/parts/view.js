@@ -58,7 +58,8 @@ export function Table({ label, columns, rows, none, toneOf, keyOf }) {
 }
 
 /** Warns if an answer about the past may be wrong. */
-export function coverageNote({ complete, missing_members: missing }) {
+export function coverageNote({ complete, missing_members: missing, clock_behind: isUndated }) {
+  if (isUndated) return html`<p class="note">A clock was behind, so this view may contain later writes.</p>`;
   if (complete && !missing.length) return null;
   const cause = complete ? 'Some members have not confirmed their writes' : 'The history lacks some writes';
   return html`<p class="note">${cause}, so this view may be incomplete.</p>`;

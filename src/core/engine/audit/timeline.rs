@@ -1,0 +1,148 @@
+//! Records the routine events of a fleet: lost members, new voters, moved VMs and alerts.
+//!
+//! The audit removes its oldest records first, so these events must not fill it. They have a budget, and beyond it they
+//! are only counted. In a year they take at most 28,328 records. Even together with the [turnover](super::turnover),
+//! that leaves 19,000 records for tokens, policies and conflicts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value as Json, json};
+
+use super::{Audit, Context};
+use crate::engine::members::gate::FEATURE_LEVEL;
+use crate::engine::vms::Move;
+use crate::history::audit::detail::HOSTS;
+use crate::history::audit::{Entry, Kind};
+
+const HOUR_MS: u64 = 3_600_000;
+/// The budget gains one unit in this time. A record takes a unit for each `UNIT_BYTES` of its detail.
+const UNIT_MS: u64 = HOUR_MS / 2;
+const UNIT_BYTES: u64 = 320;
+/// The units that are available after a quiet time.
+const BURST: u64 = 2_048;
+/// Only the records of members can take the last units, so that a storm of alerts does not hide a lost host.
+const RESERVE: u64 = 512;
+/// The same event can happen this often, and then once in `REPEAT_MS`. So a flapping alert leaves the budget to others.
+const REPEATS: u64 = 16;
+const REPEAT_MS: u64 = 6 * HOUR_MS;
+/// The counts are recorded this long after the first event that was left out, but at most once an hour.
+const REPORT_MS: u64 = 60_000;
+/// The record with the counts names this many hosts.
+const HOSTS_MAX: usize = 8;
+
+/// All times are monotonic, in ms.
+#[derive(Debug, Default)]
+pub struct Budget {
+    /// Each record moves this time ahead.
+    spent_until_ms: u64,
+    /// The same for each recent event. Only an event that gets a record is added, so the budget bounds this map.
+    repeats: BTreeMap<String, u64>,
+    left_out: Option<LeftOut>,
+    next_report_ms: u64,
+}
+
+#[derive(Debug)]
+struct LeftOut {
+    kind: Kind,
+    due_ms: u64,
+    counts: BTreeMap<&'static str, u64>,
+    hosts: BTreeSet<String>,
+}
+
+impl Audit {
+    /// Records a routine event. It makes no signed head due, because every member sees the same event.
+    pub(in crate::engine) fn record_event(&mut self, entry: Entry, cx: &mut Context<'_>) {
+        // Until the gate opens, this host can go back to version 0.3, which takes an unknown kind for damage.
+        let is_readable = entry.kind == Kind::MemberChanged || cx.membership.members().is_gate_open(FEATURE_LEVEL);
+        if self.awake && is_readable && self.timeline.admits(&entry, cx.now.mono_ms()) {
+            self.record_quietly(entry, cx);
+        }
+    }
+
+    pub(in crate::engine) fn record_move(&mut self, vm: &str, moved: &Move, cx: &mut Context<'_>) {
+        let host_of = |worker: &str| {
+            let view = cx.documents.view(&format!("workers/{worker}"))?;
+            view.fields.get("automatic")?["host"].as_str().map(str::to_owned)
+        };
+        let (from, to) = (&*moved.from, &*moved.to);
+        let hosts = [from, to].into_iter().flat_map(|worker| host_of(worker).into_iter().chain([worker.to_owned()]));
+        let cells = cx.documents.state.document(vm).into_iter().flat_map(|document| document.cells_of("host"));
+        let moved_ms = cells.flat_map(|cell| cell.valued()).map(|entry| entry.at.ms()).max();
+        let detail = json!({
+            "from": from, "to": to, "stop_confirmed": moved.is_stop_confirmed, "moved_ms": moved_ms,
+            HOSTS: BTreeSet::from_iter(hosts),
+        });
+        self.record_event(self.entry(Kind::VmMoved, cx.now).document(vm).detail(detail), cx);
+    }
+
+    pub(super) fn record_left_out(&mut self, cx: &mut Context<'_>) {
+        if let Some((kind, detail)) = self.timeline.report(cx.now.mono_ms()) {
+            self.record_quietly(self.entry(kind, cx.now).detail(detail), cx);
+        }
+    }
+}
+
+impl Budget {
+    /// Returns true if the event gets a record. Otherwise it is counted.
+    fn admits(&mut self, Entry { kind, document, detail, .. }: &Entry, now_ms: u64) -> bool {
+        let event = json!([document, detail["change"], detail["alert"], detail["subject"]]).to_string();
+        let units = (detail.to_string().len() as u64).div_ceil(UNIT_BYTES);
+        let burst = if *kind == Kind::MemberChanged { BURST } else { BURST - RESERVE };
+        let spent_until_ms = self.spent_until_ms.max(now_ms) + units * UNIT_MS;
+        let repeated_until_ms = self.repeats.get(&event).map_or(now_ms, |until_ms| now_ms.max(*until_ms)) + REPEAT_MS;
+        if spent_until_ms <= now_ms + burst * UNIT_MS && repeated_until_ms <= now_ms + REPEATS * REPEAT_MS {
+            self.spent_until_ms = spent_until_ms;
+            self.repeats.retain(|_, until_ms| *until_ms > now_ms);
+            self.repeats.insert(event, repeated_until_ms);
+            return true;
+        }
+        let (kind, due_ms) = (*kind, self.next_report_ms.max(now_ms + REPORT_MS));
+        let left_out = self.left_out.get_or_insert(LeftOut { kind, due_ms, counts: [].into(), hosts: [].into() });
+        *left_out.counts.entry(kind.name()).or_default() += 1;
+        let hosts = detail[HOSTS].as_array().into_iter().flatten().filter_map(Json::as_str);
+        let room = HOSTS_MAX - left_out.hosts.len();
+        left_out.hosts.extend(hosts.take(room).map(str::to_owned));
+        false
+    }
+
+    /// The kind and the detail of the record that counts the events that were left out, once it is due.
+    fn report(&mut self, now_ms: u64) -> Option<(Kind, Json)> {
+        let LeftOut { kind, counts, hosts, .. } = self.left_out.take_if(|left_out| now_ms >= left_out.due_ms)?;
+        self.next_report_ms = now_ms + HOUR_MS;
+        Some((kind, json!({ "change": "left_out", "counts": counts, HOSTS: hosts })))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::log::RECORDS_MAX;
+    use super::*;
+
+    fn alert(subject: u64) -> Entry {
+        Entry::new(Kind::Alert, "n", 0).detail(json!({ "change": "fired", "alert": "vm_down", "subject": subject }))
+    }
+
+    #[test]
+    fn a_year_of_alerts_is_counted_and_leaves_most_of_the_audit_to_other_records() {
+        const EVERY_MS: u64 = 600_000;
+        let (mut budget, mut single, mut reports) = (Budget::default(), 0, Vec::new());
+        let events = 365 * 24 * HOUR_MS / EVERY_MS;
+        for n in 0..events {
+            single += u64::from(budget.admits(&alert(n), n * EVERY_MS));
+            reports.extend(budget.report(n * EVERY_MS));
+        }
+        let lost = Entry::new(Kind::MemberChanged, "n", 0).detail(json!({ "change": "unreachable" }));
+        assert!(budget.admits(&lost, events * EVERY_MS), "the alerts have left a reserve");
+        reports.extend(budget.report(u64::MAX / 2));
+        assert_eq!(single + reports.iter().map(|it| it.1["counts"]["alert"].as_u64().unwrap()).sum::<u64>(), events);
+        assert!(single as usize + reports.len() < RECORDS_MAX / 2);
+    }
+
+    #[test]
+    fn a_flapping_alert_is_counted_after_a_minute_and_hides_no_other_one() {
+        let mut budget = Budget::default();
+        assert_eq!((0..10_000).filter(|_| budget.admits(&alert(1), 0)).count() as u64, REPEATS);
+        assert!((2..1_000).all(|subject| budget.admits(&alert(subject), 0)));
+        assert_eq!(budget.report(REPORT_MS).unwrap().1["counts"]["alert"], 10_000 - REPEATS);
+    }
+}

@@ -1,0 +1,99 @@
+//! Finds the events of the timeline that no write announces: lost members, new voters, and alerts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_core::history::audit::{Entry, HOSTS, Kind};
+use folkmoot_fleet::alerts::{Alert, Condition, State};
+use serde_json::{Value as Json, json};
+
+use crate::cluster::lag::silent_since_ms;
+use crate::runtime::names::{name_of, names_of};
+
+/// A member counts as lost after it was unreachable for this long, in ms. A link that is dialled again takes less.
+const LOST_MS: u64 = 1_500;
+/// After its start, a node gets this time to reach the members, in ms.
+const START_MS: u64 = 10_000;
+/// The members that are lost together share a record, up to this number.
+const HOSTS_MAX: usize = 256;
+const TEXT_BYTES_MAX: usize = 200;
+
+#[derive(Debug, Default)]
+pub(super) struct Timeline {
+    /// The unreachable members that are not recorded yet, each with the monotonic time of its first absence.
+    missed: BTreeMap<NodeId, u64>,
+    /// The members that are recorded as lost, each with the beginning of its silence.
+    lost: BTreeMap<NodeId, Option<u64>>,
+    voters: Option<BTreeSet<NodeId>>,
+    events: Vec<Entry>,
+}
+
+impl Timeline {
+    /// Call it before the alerts are evaluated, so that a cause comes before its alerts.
+    pub fn look(&mut self, replica: &Replica, now: Now) {
+        self.look_at_members(replica, now);
+        self.look_at_voters(replica, now);
+    }
+
+    /// Notes that an alert has begun to fire, or has ended.
+    pub fn on_alert(&mut self, alert: &Alert, node: NodeId, now: Now) {
+        let Condition { kind, subject, text, details, .. } = &alert.condition;
+        let hosts = details.get(HOSTS).cloned().or_else(|| details.get("host").map(|host| json!([host])));
+        let mut detail = json!({ "change": "ended", "alert": kind, "subject": subject, HOSTS: hosts });
+        if alert.state == State::Firing {
+            // The further sentences are advice.
+            let first = text.split_once(". ").map_or(text.as_str(), |(first, _)| first);
+            detail["text"] = first[..first.floor_char_boundary(TEXT_BYTES_MAX)].into();
+            (detail["change"], detail["severity"]) = ("fired".into(), alert.severity.name().into());
+        }
+        self.events.push(Entry::new(Kind::Alert, node.to_string(), now.wall_ms).detail(detail));
+    }
+
+    /// The events since the last call.
+    pub fn take(&mut self) -> Vec<Entry> {
+        std::mem::take(&mut self.events)
+    }
+
+    fn look_at_members(&mut self, replica: &Replica, now: Now) {
+        let (members, unreachable) = (replica.members(), replica.membership().unreachable());
+        // An ephemeral host usually ends without a word. Its expiry is recorded anyway.
+        let runs_vms = |node: &NodeId| replica.vms().on(&name_of(replica, node)).next().is_some();
+        let new = unreachable.iter().filter(|node| !self.lost.contains_key(*node));
+        let new = new.filter(|node| !members.is_ephemeral(node) || runs_vms(node));
+        self.missed = new.map(|node| (*node, self.missed.get(node).copied().unwrap_or(now.mono_ms()))).collect();
+        let is_due = |since_ms: u64| now.mono_ms() >= START_MS.max(since_ms + LOST_MS);
+        let lost = self.missed.extract_if(.., |_, since_ms| is_due(*since_ms));
+        let lost = Vec::from_iter(lost.map(|(node, _)| (node, silent_since_ms(replica, &node, now))));
+        let ended = self.lost.extract_if(.., |node, _| !unreachable.contains(node));
+        let back = Vec::from_iter(ended.filter(|(node, _)| members.is_present(node)));
+        self.lost.extend(lost.iter().copied());
+        for (change, all) in [("unreachable", lost), ("reachable", back)] {
+            for some in all.chunks(HOSTS_MAX) {
+                let hosts = names_of(replica, some.iter().map(|(node, _)| *node));
+                let since_ms = some.iter().filter_map(|(_, since_ms)| *since_ms).max();
+                let detail = json!({ "change": change, HOSTS: hosts, "silent_since_ms": since_ms });
+                let document = (some.len() == 1).then(|| format!("members/{}", some[0].0));
+                self.events.push(Entry { document, ..of_members(replica, detail, now) });
+            }
+        }
+    }
+
+    fn look_at_voters(&mut self, replica: &Replica, now: Now) {
+        let Some(voters) = replica.ballots().voters().filter(|voters| voters.next.is_none()) else { return };
+        let new = voters.nodes();
+        // The names of new members can arrive after the voters.
+        if !new.iter().all(|node| replica.members().get(node).is_some()) {
+            return;
+        }
+        let Some(old) = self.voters.replace(new.clone()).filter(|old| *old != new) else { return };
+        let [added, removed] = [&new - &old, &old - &new].map(|nodes| names_of(replica, nodes.into_iter()));
+        let hosts = [&added[..], &removed].concat();
+        let detail = json!({ "change": "voters", "added": added, "removed": removed, HOSTS: hosts });
+        self.events.push(of_members(replica, detail, now));
+    }
+}
+
+fn of_members(replica: &Replica, detail: Json, now: Now) -> Entry {
+    Entry::new(Kind::MemberChanged, replica.id().node.to_string(), now.wall_ms).detail(detail)
+}
