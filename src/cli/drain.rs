@@ -1,9 +1,9 @@
 //! `worker drain`: keeps new work from a worker, and waits until it has none.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
-use folkmoot_client::{Client, DECISION_TIME};
+use folkmoot_client::{Client, Deadline, Failover};
 use folkmoot_contract::WorkerWork;
 use folkmoot_core::clock::Millis;
 use folkmoot_terminal::exit::Error;
@@ -32,19 +32,29 @@ pub async fn drain(DrainArgs { id, mut wait }: DrainArgs, client: &Client, outpu
     let id = id.or_else(|| wait.as_mut()?.take());
     let id = id.ok_or_else(|| Error::Usage("name the worker, as in `folkmoot worker drain w1 --wait`".to_owned()))?;
     let limit = wait.clone().flatten().map(|text| text.parse::<Millis>()).transpose().map_err(Error::Usage)?;
-    let receipt = client.workers().drain(&id).await?;
+    let end = Deadline::after(limit.map_or(Duration::MAX, |limit| Duration::from_millis(limit.0)));
+    let (nodes, id) = (client.failover(), id.as_str());
+    let receipt = match limit {
+        Some(_) => nodes.within(end, |client: Client| async move { client.workers().drain(id).await }).await?,
+        None => client.workers().drain(id).await?,
+    };
     if wait.is_none() {
         return output.either(&receipt, || format!("worker {id} gets no new work"));
     }
-    wait_until_idle(client, &id, limit, output).await?;
+    wait_until_idle(&nodes, id, limit, end, output).await?;
     output.either(&receipt, || format!("worker {id} is drained, and has no work left"))
 }
 
-async fn wait_until_idle(client: &Client, id: &str, limit: Option<Millis>, output: Output) -> Result<(), Error> {
-    let (nodes, began) = (client.failover(), Instant::now());
+async fn wait_until_idle(
+    nodes: &Failover,
+    id: &str,
+    limit: Option<Millis>,
+    end: Deadline,
+    output: Output,
+) -> Result<(), Error> {
     let (mut said, mut was_idle) = (String::new(), false);
     loop {
-        let look = nodes.each(DECISION_TIME, |client: Client| async move { client.workers().work(id).await });
+        let look = nodes.within(end, |client: Client| async move { client.workers().work(id).await });
         let obstacle = match look.await {
             Ok(WorkerWork { drained: false, stale: false, .. }) => {
                 return Err(Error::Failed(format!("somebody has undrained worker {id}, so it gets new work")));
@@ -57,7 +67,7 @@ async fn wait_until_idle(client: &Client, id: &str, limit: Option<Millis>, outpu
             return Ok(());
         }
         if let Some(obstacle) = obstacle {
-            if let Some(limit) = limit.filter(|limit| began.elapsed() >= Duration::from_millis(limit.0)) {
+            if let Some(limit) = limit.filter(|_| end.has_passed()) {
                 return Err(Error::Failed(format!("after {limit}, {obstacle}. The worker stays drained")));
             }
             if obstacle != said {
@@ -65,7 +75,7 @@ async fn wait_until_idle(client: &Client, id: &str, limit: Option<Millis>, outpu
                 said = obstacle;
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(if was_idle { LOOK } else { LOOK.min(end.left()) }).await;
     }
 }
 

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use folkmoot_client::{Client, Problem, QueueClient};
-use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_client::{Client, Deadline, Problem, QueueClient};
 use folkmoot_contract::{
     AwaitedTasks, Queue, QueueClaim, QueueClaimRequest, QueueRetried, TaskClaimRequest, TaskFailure, TaskGivenBack,
     TaskProgress, TaskResult,
@@ -200,13 +199,13 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
 }
 
 async fn finished(client: &Client, id: &str, wait: Millis) -> Result<Task, Error> {
-    let (nodes, end) = (client.failover(), boot_time() + Duration::from_millis(wait.0));
+    let (nodes, end) = (client.failover(), Deadline::after(Duration::from_millis(wait.0)));
     let ask = |client: Client, wait_ms| async move {
         client.tasks().finished(&AwaitedTasks { ids: vec![id.to_owned()], wait_ms }).await
     };
     loop {
         let mut answer = match nodes.waiting(end, ask).await {
-            Err(error) if error.is_temporary() && boot_time() < end => {
+            Err(error) if error.is_temporary() && !end.has_passed() => {
                 nodes.pause().await;
                 continue;
             }
@@ -222,7 +221,7 @@ async fn finished(client: &Client, id: &str, wait: Millis) -> Result<Task, Error
         if let Some(task) = answer.items.pop() {
             return Ok(task);
         }
-        if boot_time() >= end {
+        if end.has_passed() {
             let advice = format!("`folkmoot task show {id}` tells whether it exists");
             return Err(Error::Nothing(format!("task {id} has not finished within {wait}: {advice}")));
         }

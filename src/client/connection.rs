@@ -26,7 +26,7 @@ pub(super) struct Connection {
     /// There is at least one endpoint.
     endpoints: Arc<[Endpoint]>,
     /// The index of the endpoint that last accepted a connection.
-    current: Arc<AtomicUsize>,
+    pub(super) current: Arc<AtomicUsize>,
     /// It is marked as sensitive, so `Debug` does not show it.
     authorization: Option<HeaderValue>,
 }

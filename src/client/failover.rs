@@ -1,32 +1,59 @@
 //! Sends requests about leases. It moves to the next node if a node hangs or reaches no quorum.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use folkmoot_contract::WAIT_MS_MAX;
 use folkmoot_contract::base::session::SessionToken;
 use folkmoot_contract::boot_clock::boot_time;
 
+use super::nodes::{HANGS, Nodes, PROBE_TIMEOUT};
 use super::retry::{locked, merged};
-use super::{Client, Error, Session};
+use super::{Client, Error, Session, SessionOptions};
 
 /// The time limit of one decision. A node waits 5 s for the voters, and then answers with an error.
 pub const DECISION_TIME: Duration = Duration::from_secs(6);
 /// The longest pause after all nodes have failed. It is short, because a lease may be running out.
 const PAUSE_MAX: Duration = Duration::from_millis(400);
-/// The pause before each check of a node whose answer is overdue, and the time limit of that check.
+/// This long after a deadline, a node gets a first check, with this time limit.
+const OVERDUE: Duration = Duration::from_millis(100);
+const OVERDUE_TIMEOUT: Duration = Duration::from_millis(400);
+/// The pause before each further check.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
-const PROBE_TIME: Duration = Duration::from_millis(1_750);
 /// A holder waits this long for its queued writes before it gives up a lease without them.
 const FLUSH_TIME: Duration = Duration::from_secs(5);
+
+/// The end of a caller's wait. After it, only a node that runs gets more time, to finish one decision. A frozen node
+/// is left after half a second.
+#[derive(Debug, Clone, Copy)]
+pub struct Deadline {
+    end: Duration,
+    first_check: Duration,
+}
+
+impl Deadline {
+    /// A `wait` of zero only forbids waiting for others. It is no time limit, so a slow node gets 2 s for its check.
+    pub fn after(wait: Duration) -> Self {
+        let first_check = if wait.is_zero() { PROBE_TIMEOUT } else { OVERDUE_TIMEOUT };
+        Self { end: boot_time().saturating_add(wait), first_check }
+    }
+
+    /// The time until the deadline. It also runs while the host is suspended.
+    pub fn left(self) -> Duration {
+        self.end.saturating_sub(boot_time())
+    }
+
+    /// True if no time is left.
+    pub fn has_passed(self) -> bool {
+        self.left().is_zero()
+    }
+}
 
 /// The nodes of a client. Use it only for requests that are safe to repeat at another node.
 #[derive(Debug, Clone)]
 pub struct Failover {
-    /// One client for each node. There is at least one.
-    clients: Arc<[Client]>,
-    current: Arc<AtomicUsize>,
+    nodes: Arc<Nodes>,
     /// The number of moves to another node.
     moves: Arc<AtomicU64>,
     session: Option<Session>,
@@ -46,22 +73,21 @@ impl Session {
     /// Like [`Client::failover`], for a holder that reads and writes through this session. The session then sees the
     /// writes of earlier holders at any node, and sends its queued writes before a release.
     pub fn failover(&self) -> Failover {
-        Failover::new(self.nodes.clients.clone(), Some(self.clone()))
+        // A release goes to the node that has the session's writes.
+        Failover::new(self.nodes.clone(), Some(self.clone()))
     }
 }
 
 impl Client {
     /// The nodes of this client, for requests about leases.
     pub fn failover(&self) -> Failover {
-        Failover::new(self.for_each_node(), None)
+        Failover::new(Arc::new(Nodes::new(self.for_each_node(), SessionOptions::default())), None)
     }
 }
 
 impl Failover {
-    fn new(clients: Vec<Client>, session: Option<Session>) -> Self {
-        // A release goes to the node that has the session's writes.
-        let current = session.as_ref().map(|session| session.nodes.current.clone()).unwrap_or_default();
-        Self { clients: clients.into(), current, moves: Arc::default(), session, turn: None }
+    fn new(nodes: Arc<Nodes>, session: Option<Session>) -> Self {
+        Self { nodes, moves: Arc::default(), session, turn: None }
     }
 
     /// Call this with the `clock` of a new grant. Renew and release through the result, which passes your writes to
@@ -108,7 +134,7 @@ impl Failover {
 
     /// True if a request can move to another node.
     pub fn has_several_nodes(&self) -> bool {
-        self.clients.len() > 1
+        self.nodes.clients.len() > 1
     }
 
     /// Makes one attempt, which may take the time `limit`. After a temporary error, it moves to the next node.
@@ -116,16 +142,17 @@ impl Failover {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let node = self.current.load(Ordering::Relaxed);
-        let client = &self.clients[node];
-        let answer = tokio::time::timeout(limit, ask(client.with_clock(self.clock()))).await.unwrap_or_else(|_| {
-            let cause = format!("nothing came within {} ms", limit.as_millis());
-            Err(Error::NoAnswer { api: client.api().to_owned(), cause, is_write: true })
-        });
+        let node = self.nodes.current();
+        let client = &self.nodes.clients[node];
+        let silent = |cause| Err(Error::NoAnswer { api: client.api().to_owned(), cause, is_write: true });
+        let answer = tokio::select! {
+            biased;
+            answer = ask(client.with_clock(self.clock())) => answer,
+            () = tokio::time::sleep(limit) => silent(format!("nothing came within {} ms", limit.as_millis())),
+            () = self.nodes.until_hung(node) => silent(HANGS.to_owned()),
+        };
         if answer.as_ref().is_err_and(Error::is_temporary) {
-            let next = (node + 1) % self.clients.len();
-            self.moves.fetch_add(u64::from(next != node), Ordering::Relaxed);
-            let _ = self.current.compare_exchange(node, next, Ordering::Relaxed, Ordering::Relaxed);
+            self.moves.fetch_add(u64::from(self.nodes.leave(node) != node), Ordering::Relaxed);
         }
         answer
     }
@@ -135,7 +162,7 @@ impl Failover {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        for _ in 1..self.clients.len() {
+        for _ in 1..self.nodes.clients.len() {
             match self.once(limit, &ask).await {
                 Err(error) if error.is_temporary() => {}
                 answer => return answer,
@@ -144,18 +171,24 @@ impl Failover {
         self.once(limit, ask).await
     }
 
-    /// Like [`Failover::each`], for a request that may wait at its node until [`boot_time`] reaches `end`. `ask` gets
-    /// the `wait_ms` of each attempt. After `end`, it leaves a frozen node within 2 s. A node that runs gets the time for
-    /// its decision.
-    pub async fn waiting<T, F>(&self, end: Duration, ask: impl Fn(Client, u64) -> F) -> Result<T, Error>
+    /// Like [`Failover::each`], for a request that a node answers without waiting, while the caller has a deadline.
+    pub async fn within<T, F>(&self, deadline: Deadline, ask: impl Fn(Client) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let mut untried = self.clients.len();
+        self.each(DECISION_TIME, |client| unless_frozen(client.clone(), deadline, ask(client))).await
+    }
+
+    /// Like [`Failover::within`], for a request that may wait at its node. `ask` gets the `wait_ms` of each attempt.
+    pub async fn waiting<T, F>(&self, deadline: Deadline, ask: impl Fn(Client, u64) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let mut untried = self.nodes.clients.len();
         loop {
-            let left = end.saturating_sub(boot_time());
-            let wait = left.min(Duration::from_millis(WAIT_MS_MAX));
-            let watched = |client: Client| unless_frozen(client.clone(), left, ask(client, wait.as_millis() as u64));
+            let wait = deadline.left().min(Duration::from_millis(WAIT_MS_MAX));
+            let watched =
+                |client: Client| unless_frozen(client.clone(), deadline, ask(client, wait.as_millis() as u64));
             untried -= 1;
             match self.once(wait + DECISION_TIME, watched).await {
                 Err(error) if error.is_temporary() && untried > 0 => {}
@@ -165,7 +198,7 @@ impl Failover {
     }
 
     pub(super) fn first_address(&self) -> &str {
-        self.clients[0].api()
+        self.nodes.clients[0].api()
     }
 
     /// Repeats [`Failover::each`] after temporary errors, until [`boot_time`] reaches `end`.
@@ -188,15 +221,17 @@ impl Failover {
     }
 }
 
-/// Once `due` has passed, waits for `answer` only while the node answers health checks.
+/// Once the deadline has passed, waits for `answer` only while the node answers health checks.
 pub(super) async fn unless_frozen<T>(
     client: Client,
-    due: Duration,
+    deadline: Deadline,
     answer: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     let frozen = async {
-        tokio::time::sleep(due.saturating_add(PROBE_PAUSE)).await;
-        while tokio::time::timeout(PROBE_TIME, client.get("/healthz")).await.is_ok() {
+        tokio::time::sleep(deadline.left().saturating_add(OVERDUE)).await;
+        let mut limit = deadline.first_check;
+        while tokio::time::timeout(limit, client.get("/healthz")).await.is_ok() {
+            limit = PROBE_TIMEOUT;
             tokio::time::sleep(PROBE_PAUSE).await;
         }
     };

@@ -17,7 +17,7 @@ use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use super::address::query;
 use super::connection::{Connection, failure, read_body, unless_silent};
 use super::error::{Error, Problem};
-use super::failover::unless_frozen;
+use super::failover::{Deadline, unless_frozen};
 use super::target::Target;
 
 /// The default address of a node's API.
@@ -36,7 +36,7 @@ pub(super) const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
 /// A client for the API of a node. It is cheap to clone, and the clones share their connections.
 #[derive(Debug, Clone)]
 pub struct Client {
-    connection: Connection,
+    pub(super) connection: Connection,
     idempotency_key: Option<IdempotencyKey>,
     wait_id: Option<String>,
     /// The clock for requests whose options have none.
@@ -230,7 +230,7 @@ impl Client {
             let body = Some(request).filter(|request| !request.is_null()).map(Body::json);
             let (wait, options) = (body.as_ref().map_or(Duration::ZERO, |body| body.wait), RequestOptions::default());
             let answer = self.send(method, path, body, &options);
-            if wait.is_zero() { answer.await } else { unless_frozen(self.clone(), wait, answer).await }
+            if wait.is_zero() { answer.await } else { unless_frozen(self.clone(), Deadline::after(wait), answer).await }
         })
     }
 

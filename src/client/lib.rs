@@ -73,7 +73,7 @@ mod writes;
 
 pub use documents::{Pages, WriteOptions};
 pub use error::{Error, Problem, SessionError};
-pub use failover::{DECISION_TIME, Failover};
+pub use failover::{DECISION_TIME, Deadline, Failover};
 pub use folkmoot_contract::base::address::Address;
 pub use folkmoot_contract::base::messages::Priority;
 pub use folkmoot_contract::boot_clock::boot_time;

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::address::segment;
 use super::waits::{Caller, Undo, detached};
-use super::{Client, DECISION_TIME, Error, Failover, Holding, Leased};
+use super::{Client, DECISION_TIME, Deadline, Error, Failover, Holding, Leased};
 
 tokio::task_local! {
     /// The locks under which the current future runs, each with the address of its client.
@@ -24,7 +24,7 @@ pub struct LockOptions {
     pub holder: String,
     /// If the holder dies, others wait this long. The function survives an outage of about half of this time.
     pub lease: Duration,
-    /// The longest wait for the lock, for a node, and for a quorum. Each frozen node adds up to 2 s.
+    /// The longest wait for the lock, for a node, and for a quorum. See [`Deadline`].
     pub wait: Duration,
 }
 
@@ -92,7 +92,7 @@ impl Failover {
         options: LockOptions,
         caller: Caller,
     ) -> Result<(Self, LockGrant, Duration, Undo), Error> {
-        let (path, end) = (format!("/v1/locks/{}", segment(&name)?), boot_time().saturating_add(options.wait));
+        let (path, end) = (format!("/v1/locks/{}", segment(&name)?), Deadline::after(options.wait));
         // With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
         let (holder, request) = (options.holder, Some(format!("{:032x}", rand::random::<u128>())));
         let request = LockRequest { holder, lease_ms: options.lease.as_millis() as u64, wait_ms: 0, request };
@@ -112,8 +112,8 @@ impl Failover {
                     let release = Undo::of(nodes.clone().release(name, grant.token));
                     return Ok((nodes, grant, asked, release));
                 }
-                Err(error) if caller.has_left() || boot_time() >= end => return Err(error),
-                Err(error) if error.is_temporary() => self.pause().await,
+                Err(error) if caller.has_left() || end.has_passed() => return Err(error),
+                Err(error) if error.is_temporary() => _ = tokio::time::timeout(end.left(), self.pause()).await,
                 Err(error) if error.kind() == Some(ProblemKind::Held) => {}
                 Err(error) => return Err(error),
             }

@@ -1,7 +1,7 @@
 //! Sends the requests of a session to its nodes, and moves to the next node after a failure.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -16,7 +16,8 @@ use super::{Answer, Body, Client, Error, ProblemKind, RequestOptions, SessionErr
 /// After this time without an answer, the session checks that the node still runs.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// The time limit of that check. Even a busy node answers it at once.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const HANGS: &str = "it hangs, and another node runs";
 
 #[derive(Debug)]
 pub(super) struct Request {
@@ -45,7 +46,7 @@ pub(super) struct Nodes {
     /// The clock of the session's writes.
     pub session_clock: Mutex<SessionClock>,
     pub is_closed: watch::Sender<bool>,
-    pub current: Arc<AtomicUsize>,
+    current: AtomicUsize,
     /// For each node, the end of its last check, and whether it hung. All waiting requests share one check.
     checks: Vec<tokio::sync::Mutex<Option<(Instant, bool)>>>,
 }
@@ -54,7 +55,7 @@ impl Nodes {
     pub(super) fn new(clients: Vec<Client>, options: SessionOptions) -> Self {
         let is_closed = watch::Sender::new(false);
         let checks = clients.iter().map(|_| tokio::sync::Mutex::default()).collect();
-        Self { clients, options, checks, session_clock: Mutex::default(), is_closed, current: Arc::default() }
+        Self { clients, options, checks, session_clock: Mutex::default(), is_closed, current: AtomicUsize::new(0) }
     }
 
     pub(super) fn current(&self) -> usize {
@@ -94,7 +95,7 @@ impl Nodes {
             biased;
             answer = sent => return answer,
             () = tokio::time::sleep(self.options.timeout) => "nothing came in time",
-            () = self.until_hung(node), if self.clients.len() > 1 => "it hangs, and another node runs",
+            () = self.until_hung(node) => HANGS,
         };
         Err(Error::NoAnswer { api: client.api().to_owned(), cause: cause.to_owned(), is_write: true })
     }
@@ -147,12 +148,17 @@ impl Nodes {
         probe.is_ok_and(|answer| answer.err().is_none_or(|error| error.status().is_some_and(|status| status < 500)))
     }
 
-    async fn until_hung(&self, node: usize) {
+    /// Returns once `node` hangs while another node answers.
+    pub(super) async fn until_hung(&self, node: usize) {
+        if self.clients.len() == 1 {
+            return std::future::pending().await;
+        }
         loop {
             tokio::time::sleep(SILENCE_MAX).await;
             let mut check = self.checks[node].lock().await;
             if check.is_none_or(|(at, _)| at.elapsed() >= SILENCE_MAX) {
-                let hangs = !self.answers(node).await && self.any_answers(Some(node)).await;
+                // Boxed, or each waiting request would have room for these checks.
+                let hangs = Box::pin(async { !self.answers(node).await && self.any_answers(Some(node)).await }).await;
                 *check = Some((Instant::now(), hangs));
             }
             if check.is_some_and(|(_, hangs)| hangs) {
@@ -164,6 +170,7 @@ impl Nodes {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::sync::atomic::AtomicBool;
 
     use axum::Router;

@@ -8,7 +8,7 @@ use futures_util::stream::BoxStream;
 use serde_json::Value;
 
 use super::connection::CONNECT_TIMEOUT;
-use super::nodes::Nodes;
+use super::nodes::{HANGS, Nodes};
 use super::resync::Held;
 use super::retry::{Retry, SessionClock, locked};
 use super::socket::Socket;
@@ -87,7 +87,17 @@ struct Reader {
 impl Reader {
     async fn next(&mut self) -> Result<Value, SessionError> {
         loop {
-            let error = match self.next_of_connection().await {
+            let (nodes, node) = (self.nodes.clone(), self.node);
+            let next = tokio::select! {
+                biased;
+                next = self.next_of_connection() => Some(next),
+                () = nodes.until_hung(node) => None,
+            };
+            let next = next.unwrap_or_else(|| {
+                self.socket = None;
+                Err(Error::NoAnswer { api: String::new(), cause: HANGS.to_owned(), is_write: false })
+            });
+            let error = match next {
                 Ok(event) => return Ok(event),
                 // A subscription changes nothing, so its outcome is never unknown.
                 Err(Error::NoAnswer { cause, .. }) => SessionError::Unavailable(cause),

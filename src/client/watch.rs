@@ -1,15 +1,17 @@
 //! Watches the changes at a node, and reconnects if the connection breaks.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use folkmoot_contract::{Event, ProblemKind, Subscribe};
 use serde_json::Value;
 
 use super::http::STREAM_SILENCE_MAX;
+use super::nodes::{HANGS, Nodes};
 use super::resync::Held;
 use super::socket::Socket;
-use super::{Client, Error};
+use super::{Client, Error, SessionOptions};
 
 /// A watch gives up after this many failures in a row, which takes about a minute.
 const RECONNECTS_MAX: u32 = 12;
@@ -55,6 +57,9 @@ pub enum WatchError {
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
+    /// Finds out whether `node`, which has the socket, hangs.
+    nodes: Nodes,
+    node: usize,
     subscribe: Subscribe,
     socket: Option<Socket>,
     /// The events that the caller has not taken yet.
@@ -64,6 +69,24 @@ pub struct Watch {
     failures: u32,
 }
 
+/// If `node` hangs while another node answers, the next connection of `client` begins after it.
+async fn unless_hung<T>(
+    client: &Client,
+    nodes: &Nodes,
+    node: usize,
+    next: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    tokio::select! {
+        biased;
+        next = next => next,
+        () = nodes.until_hung(node) => {
+            client.connection.current.store(nodes.leave(node), Ordering::Relaxed);
+            let api = nodes.clients[node].api().to_owned();
+            Err(Error::NoAnswer { api, cause: HANGS.to_owned(), is_write: false })
+        }
+    }
+}
+
 impl Client {
     /// Watches changes. The first call of [`Watch::next`] connects.
     pub fn watch(&self, options: WatchOptions) -> Watch {
@@ -71,7 +94,17 @@ impl Client {
         let held = (filter.is_some() && since.is_none()).then(Held::default);
         let kind = if filter.is_some() { "docs" } else { "watch" }.to_owned();
         let subscribe = Subscribe { kind, prefix, filter, since, from, conflicts, ..Subscribe::default() };
-        Watch { client: self.clone(), subscribe, socket: None, ready: VecDeque::new(), held, failures: 0 }
+        let nodes = Nodes::new(self.for_each_node(), SessionOptions::default());
+        Watch {
+            client: self.clone(),
+            nodes,
+            node: 0,
+            subscribe,
+            socket: None,
+            ready: VecDeque::new(),
+            held,
+            failures: 0,
+        }
     }
 }
 
@@ -114,11 +147,18 @@ impl Watch {
     }
 
     async fn receive(&mut self) -> Result<Value, Error> {
-        let limit = STREAM_SILENCE_MAX;
-        match &mut self.socket {
-            Some(socket) => socket.next().await,
-            none => none.insert(Socket::open(&self.client, self.subscribe.clone(), limit, limit).await?).next().await,
-        }
+        let Self { client, nodes, node, subscribe, socket, .. } = self;
+        let (current, limit) = (&client.connection.current, STREAM_SILENCE_MAX);
+        let socket = match socket {
+            Some(socket) => socket,
+            none => {
+                let opening = Socket::open(client, subscribe.clone(), limit, limit);
+                let opened = unless_hung(client, nodes, current.load(Ordering::Relaxed), opening).await?;
+                *node = current.load(Ordering::Relaxed);
+                none.insert(opened)
+            }
+        };
+        unless_hung(client, nodes, *node, socket.next()).await
     }
 
     fn on_event(&mut self, mut frame: Value) -> Result<(), WatchError> {

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
-use folkmoot_client::{Client, DECISION_TIME, Failover, Holding, Leased};
+use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, Holding, Leased};
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{LockGrant, LockRequest};
 use folkmoot_core::clock::Millis;
@@ -87,7 +87,7 @@ pub async fn run(args: RunArgs, client: &Client, output: Output) -> Result<(), E
     let (nodes, holder) = (client.failover(), args.holder.clone().unwrap_or_else(host_name));
     let once = args.once.as_ref().map(|period| Once::new(&nodes, &args.name, period, &holder, args.again, output));
     let (once, signals) = (once.transpose()?, Relay::listen()?);
-    let wait_until = boot_time() + Duration::from_millis(args.wait.0);
+    let wait_until = Deadline::after(Duration::from_millis(args.wait.0));
     let mut runner =
         Runner { args: &args, nodes: &nodes, holder, once, wait_until, writes_may_be_missing: false, output };
     exit_with(runner.run(signals).await, output)
@@ -111,7 +111,7 @@ struct Runner<'a> {
     nodes: &'a Failover,
     holder: String,
     once: Option<Once<'a>>,
-    wait_until: Duration,
+    wait_until: Deadline,
     /// True if any grant has said so.
     writes_may_be_missing: bool,
     output: Output,
@@ -139,7 +139,7 @@ impl<'a> Runner<'a> {
                 Err(Error::Client(error)) => error.is_temporary() || error.status() == Some(409),
                 Err(_) => false,
             };
-            if !may_pass || boot_time() >= self.wait_until {
+            if !may_pass || self.wait_until.has_passed() {
                 let late = "the command was not started in time: try again, or choose a longer --lease";
                 return code?.ok_or_else(|| Error::Failed(late.to_owned()));
             }
@@ -163,8 +163,8 @@ impl<'a> Runner<'a> {
             };
             let answer = nodes.waiting(self.wait_until, acquire).await;
             match answer {
-                Err(error) if error.is_temporary() && boot_time() < self.wait_until => nodes.pause().await,
-                Err(error) if error.status() == Some(423) && boot_time() < self.wait_until => id = new_id(),
+                Err(error) if error.is_temporary() && !self.wait_until.has_passed() => nodes.pause().await,
+                Err(error) if error.status() == Some(423) && !self.wait_until.has_passed() => id = new_id(),
                 answer => return answer,
             }
         }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use folkmoot_client::{Client, DECISION_TIME, Failover, Holding, Leased};
+use folkmoot_client::{Client, Deadline, Failover, Holding, Leased};
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{Vm, VmRunRequest, VmStopRequest};
 use folkmoot_core::engine::paxos::LeaseState;
@@ -54,13 +54,14 @@ impl<'a> Standby<'a> {
     }
 
     /// Says what it waits for. At the time `until`, it returns that reason as an error.
-    pub async fn acquire(mut self, until: Duration) -> Result<Holding<'a>, Error> {
+    pub async fn acquire(mut self, until: Deadline) -> Result<Holding<'a>, Error> {
         let mut said = String::new();
         loop {
-            let is_last = boot_time() >= until;
-            let (reason, pause) = match self.attempt(is_last).await {
+            let is_last = until.has_passed();
+            let (reason, pause) = match self.attempt(until, is_last).await {
                 Ok(holding) => return Ok(holding),
                 Err(error) if is_last => return Err(error),
+                Err(Error::Client(error)) if error.is_temporary() && until.has_passed() => return Err(error.into()),
                 Err(Error::Client(error)) => match error.status() {
                     Some(423) => ("the VM is not free".to_owned(), LOOK),
                     _ if error.is_temporary() => (error.cause(), LOOK),
@@ -73,17 +74,17 @@ impl<'a> Standby<'a> {
                 self.output.say(format!("waiting: {reason}"));
                 said = reason;
             }
-            tokio::time::sleep(pause.min(until.saturating_sub(boot_time()))).await;
+            tokio::time::sleep(pause.min(until.left())).await;
         }
     }
 
-    async fn attempt(&mut self, is_last: bool) -> Result<Holding<'a>, Error> {
+    async fn attempt(&mut self, until: Deadline, is_last: bool) -> Result<Holding<'a>, Error> {
         let Self { nodes, id, lease, .. } = *self;
-        let vm = nodes.each(DECISION_TIME, |client| look(client, id, self.worker)).await?;
+        let vm = nodes.within(until, |client| look(client, id, self.worker)).await?;
         let is_host = vm.host.as_deref() == Some(self.worker);
         // A lease of this worker must run out first: it may belong to another supervisor with the same name.
         if !is_host {
-            self.report_earlier_run(&vm).await?;
+            self.report_earlier_run(&vm, until).await?;
         }
         // A request makes a restarted node time the lease. It also moves the client away from a node without a quorum.
         let is_doubtful = !vm.stale.is_empty() || vm.lease == Some(LeaseState::Unknown);
@@ -102,7 +103,7 @@ impl<'a> Standby<'a> {
             let run = client.vms().run(id, request).await?;
             Ok(Holding::new(nodes, Leased::Vm, id, run.token, asked, lease).following(run.failover))
         };
-        Ok(nodes.each(DECISION_TIME, run).await?)
+        Ok(nodes.within(until, run).await?)
     }
 
     /// The reason why this worker should not ask for the VM now.
@@ -142,11 +143,10 @@ impl<'a> Standby<'a> {
         }
     }
 
-    async fn report_earlier_run(&self, vm: &Vm) -> Result<(), Error> {
+    async fn report_earlier_run(&self, vm: &Vm, until: Deadline) -> Result<(), Error> {
         let Some(token) = self.earlier_run(vm)? else { return Ok(()) };
         let (id, request) = (self.id, &VmStopRequest { worker: self.worker.to_owned(), token, supervisor: true });
-        match self.nodes.each(DECISION_TIME, |client: Client| async move { client.vms().stop(id, request).await }).await
-        {
+        match self.nodes.within(until, |client: Client| async move { client.vms().stop(id, request).await }).await {
             Ok(_) => self.output.say(format!("reported that VM {id} no longer runs here under the token {token}")),
             Err(error) if error.status() == Some(409) => {}
             Err(error) => return Err(error.into()),

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
-use folkmoot_client::{Client, DECISION_TIME, Failover, Holding};
+use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, Holding};
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{Vm, VmStopRequest};
 use folkmoot_core::clock::Millis;
@@ -117,7 +117,7 @@ impl Supervisor<'_> {
     /// Returns the exit code.
     async fn run(&self, mut signals: Relay) -> Result<u8, Error> {
         let VmRunArgs { id, standby, wait, .. } = &self.args;
-        let wait_until = if *standby { Duration::MAX } else { boot_time() + Duration::from_millis(wait.0) };
+        let wait_until = Deadline::after(if *standby { Duration::MAX } else { Duration::from_millis(wait.0) });
         let mut pause = Duration::ZERO;
         loop {
             let acquire = async {
@@ -135,7 +135,7 @@ impl Supervisor<'_> {
             reap_orphans();
             pause = match end? {
                 _ if self.is_leaving.get() => return Ok(0),
-                RunEnd::NotStarted if boot_time() >= wait_until => return Ok(NOT_STARTED),
+                RunEnd::NotStarted if wait_until.has_passed() => return Ok(NOT_STARTED),
                 RunEnd::Unusable(code) => return Ok(code),
                 RunEnd::Planned if !standby => return Ok(0),
                 RunEnd::Exited(code) | RunEnd::Interrupted(code) if !standby => return Ok(code),

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use folkmoot_client::{
-    AttemptFailed, Client, LockOptions, LockRunError, ProblemKind, SessionError, SessionOptions, WorkOptions,
+    AttemptFailed, Client, LockOptions, LockRunError, ProblemKind, SessionError, SessionOptions, Target, WatchOptions,
+    WorkOptions,
 };
 use folkmoot_contract::base::task_state::TaskState;
 use serde_json::{Value, json};
@@ -91,6 +92,24 @@ async fn a_limited_wait_ends_at_a_frozen_node() {
     let api = format!("--api=http://{}", frozen.local_addr().unwrap());
     let ended = run(&["queue", "claim", "q", "--worker=ash", "--wait=1ms", &api], LIMIT).await;
     assert!(ended.failed(3).contains("it hangs"));
+    for command in ["vm run v --wait=1ms API -- true", "worker drain w --wait=1ms API", "task show t --wait=1ms API"] {
+        let ended = run(&Vec::from_iter(command.replace("API", &api).split(' ')), LIMIT).await;
+        assert!(ended.stderr.contains("it hangs"), "{command}: {ended:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_wait_and_a_watch_without_a_limit_leave_a_frozen_node() {
+    let (cluster, frozen) = (Cluster::start(1).await, std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let addresses = vec![frozen.local_addr().unwrap().to_string(), cluster[0].http.base.clone()];
+    let client = || Client::of(&Target { addresses: addresses.clone(), ..Target::default() }).unwrap();
+    // By itself, the request would wait for 36 s, and the watch for 60 s.
+    let (limit, nodes, options) = (Duration::from_secs(30), client().failover(), LockOptions::of("ash"));
+    let watched = WatchOptions { prefix: Some("a/".into()), filter: Some("true".into()), ..WatchOptions::default() };
+    let mut watch = client().watch(watched);
+    let (locked, event) =
+        timeout(limit, async { tokio::join!(nodes.lock("a", &options, |_| async {}), watch.next()) }).await.unwrap();
+    assert!(locked.is_ok() && event.is_ok(), "{locked:?} {event:?}");
 }
 
 #[tokio::test]
