@@ -20,7 +20,8 @@ def place(client: folkmoot.Client, job: str) -> bool:
 
 if __name__ == "__main__":
     client = folkmoot.connect()
+    print("placing jobs on", [worker.id for worker in client.find("workers")])
     for number in range(1, 1000):
-        time.sleep(2)  # A new job arrives.
+        time.sleep(5)  # A new job arrives.
         job = f"jobs/{os.environ['FOLKMOOT_NODE']}-{number}"
         print(job, "placed" if place(client, job) else "not placed")

@@ -1,5 +1,5 @@
 //! Runs the user's part of a scenario: writes its first documents, gives the actors their turns, and checks its
-//! invariants. Locks and reservations use the same workflows as a real node.
+//! invariants. Locks, quorum fields and reservations use the same workflows as a real node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,9 +8,11 @@ use std::time::Duration;
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, Edit, Patch, Revision, Write};
+use folkmoot_core::engine::paxos::Decision;
 use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, Waiter};
 use folkmoot_core::engine::{Awaited, Replica, schemas};
 use folkmoot_fleet::capacity::{self, Amounts, Capacities};
+use folkmoot_fleet::deciding::{DecideError, decide};
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::{LockError, ask_lock, held, renew};
 use folkmoot_fleet::write::WriteError;
@@ -27,6 +29,7 @@ use super::invariant::{Documents, When};
 use super::names::node_name;
 use super::oracle::handover::Holders;
 use super::rng::Rng;
+use super::story::{Outage, seconds};
 use super::trace::What;
 use super::validation::check_writable;
 use super::workload::definition;
@@ -36,6 +39,8 @@ use super::world::{Next, World};
 const SUBJECT: &str = "actor ";
 /// The time from a read to the write that follows. So two actors on one node can race, as two programs do.
 const THINKING: Duration = Duration::from_millis(1);
+
+type Fields = Map<String, Json>;
 
 #[derive(Debug, Default)]
 pub struct Acting {
@@ -47,6 +52,10 @@ pub struct Acting {
     acted: BTreeSet<usize>,
     /// For each actor, the last reason for a turn without a write.
     obstacles: BTreeMap<usize, String>,
+    /// The time of the first turn of any actor.
+    first_turn_us: Option<u64>,
+    /// True if an actor has tried to write, or to get its lock, during a fault.
+    has_met_fault: bool,
     /// The invariants that had something to check.
     checked: BTreeSet<usize>,
     /// The holders of each lock.
@@ -87,60 +96,101 @@ async fn take_lock(host: &SimHost, lock: &Lock, holder: String, kept: Option<u64
     if grant.expires < host.clock() + half / 2 { Err(late(())) } else { Ok((grant.token, grant.writes_may_be_missing)) }
 }
 
-/// Reserves, writes and releases. `is_main` is false for the write of an actor that did not get its lock.
-async fn perform(host: &SimHost, copy: usize, action: Action, is_main: bool) {
+/// Asks the voters to set the fields if `tests` hold. It first creates a missing document, as a patch does.
+async fn swap(host: &SimHost, address: &Address, tests: Fields, set: Fields) -> Result<(), DecideError> {
+    if host.look(|replica| replica.view(address.as_str()).is_none()) {
+        // If this fails, the decision reports the missing document.
+        let _ = host.write(&[(address.clone(), Write::Put(Map::new()))]);
+    }
+    let values = |fields: Fields| -> Vec<_> {
+        fields.into_iter().map(|(field, value)| (field, Some(value).filter(|it| !it.is_null()))).collect()
+    };
+    let decision = Decision { tests: values(tests), set: values(set), ..Decision::default() };
+    decide(host, host.draw(), address, &decision).await.map(drop)
+}
+
+/// Gives the first documents the values of their quorum fields. The actors begin after that.
+async fn decide_first_values(host: SimHost, documents: Vec<(Address, Fields)>) {
+    for (address, fields) in documents {
+        let missing = Fields::from_iter(fields.keys().map(|field| (field.clone(), Json::Null)));
+        // After an unknown outcome, the test of the repeat fails.
+        while let Err(DecideError::Quorum(_)) = swap(&host, &address, missing.clone(), fields.clone()).await {
+            host.sleep(Duration::from_millis(50)).await;
+        }
+    }
+    let setup = host.look(|replica| (replica.id(), replica.own_seq()));
+    host.report(move |programs, _| programs.acting.setup = Some(setup));
+}
+
+/// Reserves, decides, writes and releases. `decided` has the new values of quorum fields. `is_main` is false for the
+/// write of an actor that did not get its lock.
+async fn perform(host: &SimHost, copy: usize, action: Action, decided: Fields, is_main: bool) {
+    let fail = |cause: String| host.report(move |programs, world| programs.acting.actor_fails(world, copy, &cause));
+    let stop = |cause: String| host.report(move |programs, world| programs.acting.actor_is_stopped(world, copy, cause));
+    let wrote = |document: String, change: String| {
+        host.report(move |programs, world| programs.acting.actor_wrote(world, copy, document, change, is_main));
+    };
     let capacities = Capacities::on(host.clone());
     if let Some((worker, amounts)) = &action.reserve
         && let Err(error) = capacities.place(worker, &action.document, amounts).await
     {
-        return host.report(move |programs, world| {
-            programs.acting.actor_is_stopped(world, copy, format!("it got no reservation: {error}"))
-        });
+        return stop(format!("it got no reservation: {error}"));
     }
     host.sleep(THINKING).await;
-    let writes = match host.look(|replica| writes_of(&action, replica)) {
+    if !decided.is_empty() || !action.test.is_empty() {
+        let change = format!("a quorum sets {}", Json::from(decided.clone()));
+        let address = match writable(&action.document) {
+            Ok(address) => address,
+            Err(cause) => return fail(cause),
+        };
+        match swap(host, &address, action.test.clone(), decided).await {
+            Ok(()) => wrote(action.document.clone(), change),
+            Err(error @ (DecideError::Field { .. } | DecideError::Invalid(_))) => return fail(error.to_string()),
+            Err(error) => return stop(error.to_string()),
+        }
+    }
+    let own = [(action.document.clone(), action.changes)].into_iter().chain(action.also);
+    let changes = Vec::from_iter(own.flat_map(|(name, all)| all.into_iter().map(move |change| (name.clone(), change))));
+    let plan = |replica: &Replica| -> Result<Vec<_>, String> {
+        changes.iter().map(|(name, change)| write_of(name, change, replica)).collect()
+    };
+    let writes: Vec<(Address, Write)> = match host.look(plan) {
         Ok(writes) => writes,
-        Err(cause) => return host.report(move |programs, world| programs.acting.actor_fails(world, copy, &cause)),
+        Err(cause) => return fail(cause),
     };
     let before = host.look(Replica::own_seq);
-    match host.write(&writes) {
-        Ok(()) if host.look(Replica::own_seq) == before => {
-            host.report(move |programs, world| {
-                programs.acting.actor_is_stopped(world, copy, "its write changed nothing".into())
-            });
-        }
+    match if writes.is_empty() { Ok(()) } else { host.write(&writes) } {
+        Ok(()) if writes.is_empty() => {}
+        Ok(()) if host.look(Replica::own_seq) == before => stop("its write changed nothing".into()),
         Ok(()) => {
-            let (document, changes) = (action.document.clone(), action.changes.iter().zip(&writes));
-            let changes = changes.map(|(change, (_, write))| match change {
-                Change::Patch(patch) => format!("patch {patch}"),
-                _ => describe(write),
-            });
-            let change = changes.collect::<Vec<_>>().join(", ");
-            host.report(move |programs, world| programs.acting.actor_wrote(world, copy, document, change, is_main));
+            let mut told = BTreeMap::<&String, Vec<String>>::new();
+            for ((name, change), (_, write)) in changes.iter().zip(&writes) {
+                told.entry(name).or_default().push(match change {
+                    Change::Patch(patch) => format!("patch {patch}"),
+                    _ => describe(write),
+                });
+            }
+            told.into_iter().for_each(|(name, changes)| wrote(name.clone(), changes.join(", ")));
         }
-        Err(WriteError::Plan { error, .. }) => {
-            let cause = format!("{} refuses its write: {error}", action.document);
-            return host.report(move |programs, world| programs.acting.actor_fails(world, copy, &cause));
-        }
-        Err(error) => {
-            return host
-                .report(move |programs, world| programs.acting.actor_is_stopped(world, copy, error.to_string()));
-        }
+        Err(error @ WriteError::Plan { .. }) => return fail(format!("the node refuses its write: {error}")),
+        Err(error) => return stop(error.to_string()),
     }
     if host.durable().await.is_ok()
         && let Some(worker) = &action.release
         && let Err(error) = capacities.release(worker, &action.document).await
     {
-        host.report(move |programs, world| {
-            programs.acting.actor_is_stopped(world, copy, format!("its release failed: {error}"))
-        });
+        stop(format!("its release failed: {error}"));
     }
 }
 
-fn writes_of(action: &Action, replica: &Replica) -> Result<Vec<(Address, Write)>, String> {
-    let address = Address::parse(&action.document).map_err(|error| error.to_string())?;
-    check_writable(address.collection())?;
-    let write = |change: Change| match change {
+fn writable(document: &str) -> Result<Address, String> {
+    let address = Address::parse(document).map_err(|error| error.to_string())?;
+    check_writable(address.collection()).map(|()| address)
+}
+
+fn write_of(document: &str, change: &Change, replica: &Replica) -> Result<(Address, Write), String> {
+    let address = writable(document)?;
+    let write = match change.clone() {
         Change::Put(Json::Object(fields)) => Ok(Write::Put(fields)),
         Change::Put(other) => Err(format!("a document must be an object, not {other}")),
         Change::Patch(patch) => {
@@ -152,7 +202,7 @@ fn writes_of(action: &Action, replica: &Replica) -> Result<Vec<(Address, Write)>
         Change::Remove(field, value) => Ok(Write::Upsert(vec![Edit::Remove { field, value }])),
         Change::Delete => Ok(Write::Delete),
     };
-    action.changes.iter().map(|change| Ok((address.clone(), write(change.clone())?))).collect()
+    Ok((address, write?))
 }
 
 /// Sets the limits of the workers. The next round repeats what fails.
@@ -221,7 +271,9 @@ impl Acting {
             return;
         }
         self.copies[copy].turns += 1;
+        self.first_turn_us.get_or_insert(world.now_us);
         let Some(lock) = lock else { return self.actor_decides(world, copy, None) };
+        self.note_attempt(world);
         let kept = kept.filter(|(generation, _)| *generation == world.hosts[host].generation).map(|(_, token)| token);
         let holder = format!("{holder} on {}", node_name(host));
         world.begin_flow(host, Some(subject), |sim_host| async move {
@@ -236,6 +288,29 @@ impl Acting {
                 programs.acting.actor_decides(world, copy, taken.ok());
             });
         });
+    }
+
+    /// If all faults end at once, an attempt after the first one counts.
+    fn note_attempt(&mut self, world: &World) {
+        let is_brief = world.plan.scenario.faults.iter().all(|fault| fault.is_momentary());
+        self.has_met_fault |= world.evidence.outages.values().any(|outage| is_brief || outage.until_us.is_none());
+    }
+
+    /// Says why the faults have not tested the actors. A fault that begins with the run has nothing before it.
+    fn untested(&self, world: &World) -> Option<String> {
+        let outages = Vec::from_iter(world.evidence.outages.values());
+        let first = outages.iter().filter(|outage| outage.from_us > 0).min_by_key(|outage| outage.from_us);
+        if let Some(Outage { fault, from_us, .. }) = first
+            && self.first_turn_us? > *from_us
+        {
+            let (at, advice) = (seconds(*from_us), "Begin the fault later, or give an actor an earlier `from`");
+            return Some(format!(
+                "no actor had a turn before the fault `{fault}` at {at}, so it met no work. {advice}"
+            ));
+        }
+        let advice = "Let the actors work for longer, or move the fault";
+        (self.first_turn_us.is_some() && !outages.is_empty() && !self.has_met_fault)
+            .then(|| format!("no actor tried to write during a fault, so nothing was tested. {advice}"))
     }
 
     fn actor_got_lock(&mut self, world: &mut World, copy: usize, lock: &Lock, (token, is_warned): (u64, bool)) {
@@ -263,7 +338,7 @@ impl Acting {
         let turn = Turn { node: host, number: turns, now_ms, random, token, writes_may_be_missing, documents };
         let is_main = actor.lock.is_none() || token.is_some();
         let unlock = actor.lock.as_ref().filter(|lock| !lock.keep).map(|lock| lock.name.clone()).zip(token);
-        let action = match actor.decide(&turn, collections) {
+        let mut action = match actor.decide(&turn, collections) {
             Ok(action) => action,
             Err(cause) => return self.actor_fails(world, copy, &cause),
         };
@@ -276,9 +351,21 @@ impl Acting {
         if action.is_none() && is_main {
             self.actor_is_stopped(world, copy, "its condition was false".into());
         }
+        let mut decided = Fields::new();
+        if let Some(Action { document, changes, .. }) = &mut action {
+            self.note_attempt(world);
+            changes.retain_mut(|change| {
+                let Change::Patch(Json::Object(patch)) = change else { return true };
+                let (plain, of_quorum) = world.plan.scenario.split_quorum(document, patch);
+                let stays = of_quorum.is_empty() || !plain.is_empty();
+                *patch = plain;
+                decided.extend(of_quorum);
+                stays
+            });
+        }
         world.begin_flow(host, Some(format!("{SUBJECT}{copy}")), |sim_host| async move {
             if let Some(action) = action {
-                perform(&sim_host, copy, action, is_main).await;
+                perform(&sim_host, copy, action, decided, is_main).await;
             }
             if let Some((name, token)) = unlock {
                 // If this fails, the lease ends by itself.
@@ -364,7 +451,7 @@ impl Acting {
             let is_used = read.any(|collection| world.evidence.collections.contains(collection));
             (!is_used).then(|| format!("the rule `{}` had nothing to check: nobody wrote to `{name}`", rule.name))
         });
-        if let Some(text) = idle.chain(unchecked).chain(unused).next() {
+        if let Some(text) = idle.chain(unchecked).chain(unused).next().or_else(|| self.untested(world)) {
             world.fail("unchecked", None, text);
         }
     }
@@ -386,7 +473,10 @@ impl Driver {
         let scenario = &self.world.plan.scenario;
         let schemas = scenario.collections.iter();
         let schemas = schemas.map(|(name, it)| (format!("{}/{name}", schemas::COLLECTION), definition(it.to_json())));
-        let documents = scenario.documents.iter().map(|(name, fields)| (name.clone(), Write::Put(fields.clone())));
+        let split = Vec::from_iter(scenario.documents.iter().map(|(name, it)| (name, scenario.split_quorum(name, it))));
+        let documents = split.iter().map(|(name, (plain, _))| ((*name).clone(), Write::Put(plain.clone())));
+        let decided = split.iter().filter(|(_, (_, decided))| !decided.is_empty());
+        let decided = Vec::from_iter(decided.filter_map(|(name, (_, it))| Some((writable(name).ok()?, it.clone()))));
         let workers = scenario.capacity.keys().map(|worker| (capacity_name(worker), Write::Put(Map::new())));
         for (name, write) in schemas.chain(documents).chain(workers).collect::<Vec<_>>() {
             let Ok(address) = Address::parse(&name) else { continue };
@@ -397,6 +487,9 @@ impl Driver {
             if let Some(error) = refused {
                 self.world.fail("scenario", Some(0), format!("{name} cannot be written: {error}"));
             }
+        }
+        if !decided.is_empty() {
+            return self.world.begin_flow(0, None, |host| decide_first_values(host, decided));
         }
         self.programs.acting.setup = self.world.hosts[0].replica().map(|replica| (replica.id(), replica.own_seq()));
     }

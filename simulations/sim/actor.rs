@@ -15,7 +15,7 @@ use super::names::{self, node_name};
 /// The variables of `document`. All other expressions also have `doc` and `id`.
 pub(super) const VARIABLES: [&str; 6] = ["node", "turn", "now_ms", "random", "token", "writes_may_be_missing"];
 
-/// A program that runs on some nodes. In each turn, it reads the state of its node, and may write one document.
+/// A program that runs on some nodes. In each turn, it reads the state of its node, and may write some documents.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Actor {
@@ -52,6 +52,11 @@ pub struct Actor {
     /// Deletes the document.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub delete: bool,
+    /// Gives the values that quorum fields must have. Otherwise the turn writes nothing.
+    pub test: Option<Expression>,
+    /// Further documents that the turn writes, in the same batch.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub also: Vec<Target>,
     /// Gives a merge patch for the turns in which the actor does not get its lock.
     pub otherwise: Option<Expression>,
     /// The capacity that the actor reserves before it writes.
@@ -63,6 +68,20 @@ pub struct Actor {
 }
 
 type Decide = dyn Fn(&Turn<'_>) -> Option<Action> + Send + Sync;
+
+/// A document that an actor writes. The fields mean the same as in [`Actor`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Target {
+    pub(super) document: Option<Template>,
+    pub(super) put: Option<Expression>,
+    pub(super) patch: Option<Expression>,
+    pub(super) incr: Option<Expression>,
+    pub(super) add: Option<Expression>,
+    pub(super) remove: Option<Expression>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) delete: bool,
+}
 
 /// The lock of an actor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,6 +137,11 @@ pub struct Action {
     pub document: String,
     /// They are applied together.
     pub changes: Vec<Change>,
+    /// The values that quorum fields of the document must have. The voters decide this together with the quorum fields
+    /// in a [`Change::Patch`]. Only then is the rest written.
+    pub test: Map<String, Json>,
+    /// Further documents with their changes, for the same batch.
+    pub also: Vec<(String, Vec<Change>)>,
     /// A worker, and the amounts to reserve there first. Without the reservation, nothing is written.
     pub reserve: Option<(String, Amounts)>,
     /// The worker on which the reservation of the document is released afterwards.
@@ -159,6 +183,8 @@ impl Default for Actor {
             add: None,
             remove: None,
             delete: false,
+            test: None,
+            also: Vec::new(),
             otherwise: None,
             reserve: None,
             release: None,
@@ -190,22 +216,21 @@ impl Actor {
         self.nodes.clone().unwrap_or_else(|| (0..nodes).collect())
     }
 
-    /// The collection of `document`.
-    pub(super) fn collection(&self) -> Option<&str> {
-        Some(self.document.as_ref()?.start().split_once('/')?.0)
+    /// The actor's own document, and then those of `also`.
+    pub(super) fn targets(&self) -> Vec<Target> {
+        let Self { document, put, patch, incr, add, remove, delete, also, .. } = self.clone();
+        [vec![Target { document, put, patch, incr, add, remove, delete }], also].concat()
     }
 
-    /// Each expression that can use `doc`, with the path of its key.
+    /// The collections of its documents.
+    pub(super) fn collections(&self) -> impl Iterator<Item = &str> {
+        let documents = self.document.iter().chain(self.also.iter().filter_map(|target| target.document.as_ref()));
+        documents.filter_map(|document| Some(document.start().split_once('/')?.0))
+    }
+
+    /// Each expression besides those of its [targets](Actor::targets), with the path of its key.
     pub(super) fn expressions(&self) -> Vec<(&'static str, &Expression)> {
-        let plain = [
-            ("if", &self.condition),
-            ("put", &self.put),
-            ("patch", &self.patch),
-            ("incr", &self.incr),
-            ("add", &self.add),
-            ("remove", &self.remove),
-            ("otherwise", &self.otherwise),
-        ];
+        let plain = [("if", &self.condition), ("test", &self.test), ("otherwise", &self.otherwise)];
         let mut all: Vec<_> = plain.into_iter().filter_map(|(key, it)| Some((key, it.as_ref()?))).collect();
         for reserve in self.reserve.iter() {
             all.extend(reserve.worker.expressions().chain([&reserve.amounts]).map(|it| ("reserve", it)));
@@ -245,7 +270,21 @@ impl Actor {
         }
         let reserve = self.reserve.as_ref().map(|reserve| reserve.evaluate(&variables)).transpose()?;
         let release = self.release.as_ref().map(|worker| worker.fill(&variables)).transpose()?;
-        Ok(Some(Action { document, changes: self.changes(&variables)?, reserve, release }))
+        let test = self.test.as_ref().map(|test| test.object(&variables)).transpose()?.unwrap_or_default();
+        let write = |target: &Target| -> Result<_, String> {
+            Ok((target.document.as_ref().ok_or("it has no `document`")?.fill(&variables)?, target.changes(&variables)?))
+        };
+        let mut also = self.targets().iter().map(write).collect::<Result<Vec<_>, _>>()?;
+        Ok(Some(Action { document, changes: also.remove(0).1, test, also, reserve, release }))
+    }
+}
+
+impl Target {
+    /// Each expression that gives a change, with its key.
+    pub(super) fn expressions(&self) -> impl Iterator<Item = (&'static str, &Expression)> {
+        let Self { put, patch, incr, add, remove, .. } = self;
+        let all = [("put", put), ("patch", patch), ("incr", incr), ("add", add), ("remove", remove)];
+        all.into_iter().filter_map(|(key, expression)| Some((key, expression.as_ref()?)))
     }
 
     fn changes(&self, variables: &Variables) -> Result<Vec<Change>, String> {

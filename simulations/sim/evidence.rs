@@ -10,6 +10,7 @@ use folkmoot_core::engine::Replica;
 use serde_json::json;
 
 use super::invariant::Documents;
+use super::leases::Leases;
 use super::names::node_name;
 use super::oracle::Finding;
 use super::story::{Origin, Outage, Story, Written};
@@ -21,7 +22,9 @@ const WRITES_MAX: usize = 50_000;
 
 #[derive(Debug, Default)]
 pub struct Evidence {
-    writes: VecDeque<Written>,
+    pub writes: VecDeque<Written>,
+    /// Only a scenario about the user's own program records them.
+    pub leases: Leases,
     has_dropped: bool,
     /// The replicas at which clients wrote. An [`Origin`] has indexes into this list.
     writers: Vec<ReplicaId>,
@@ -168,7 +171,7 @@ impl World {
             // Only the writes that had arrived can explain what a node shows.
             writes = evidence.writes.iter().filter(|write| has(finding.node, write)).collect();
         }
-        Some(Story::new(text, evidence.node, finding.at_us, documents, writes, &outages))
+        Some(Story::new(text, evidence.node, finding.at_us, documents, writes, &outages).with_leases(&evidence.leases))
     }
 
     /// The write that made the op `<replica>:<seq>` in one of the documents.

@@ -180,6 +180,10 @@ impl Expectations {
                 world.fail("expectation", None, format!("the expectation `{name}` failed: {cause}"));
             }
             let cause = match expect.oracle {
+                Expectation::Leases => {
+                    Self::check_leases(world);
+                    continue;
+                }
                 Expectation::NoConflicts if world.statistics.writes == 0 => "nobody wrote",
                 Expectation::Decided if self.answers == 0 => "nobody asked the voters",
                 _ => continue,
@@ -188,13 +192,33 @@ impl Expectations {
         }
     }
 
+    fn check_leases(world: &mut World) {
+        match world
+            .evidence
+            .leases
+            .check(world.evidence.writes.make_contiguous(), world.plan.scenario.writes_end_ms() * 1_000)
+        {
+            Ok(None) => {}
+            Ok(Some(late)) => {
+                let documents = world.shown(late.node, late.documents.iter().map(String::as_str));
+                let text = format!("the expectation `leases` failed: {}", late.text);
+                world.fail_with("expectation", late.node, text, documents);
+            }
+            Err(text) => world.fail("unchecked", None, text),
+        }
+    }
+
     /// What happened instead of the expected result.
     fn unmet(&self, world: &World, expect: &Expect) -> Option<String> {
         let undecided = world.probes.count(Probe::NoQuorum) + world.probes.count(Probe::Undecided);
         let not_joined = &self.not_joined;
         match expect.oracle {
-            // These fail at the moment at which they are broken.
-            Expectation::Converged | Expectation::Voters | Expectation::NoConflicts | Expectation::Members => None,
+            // These have checks of their own.
+            Expectation::Converged
+            | Expectation::Voters
+            | Expectation::NoConflicts
+            | Expectation::Members
+            | Expectation::Leases => None,
             Expectation::Alert => {
                 let raised: BTreeSet<&str> = world.incidents.iter().map(|(_, incident)| incident.kind()).collect();
                 let kind = expect.kind.as_deref().unwrap_or_default();

@@ -6,6 +6,7 @@ use std::fmt;
 use folkmoot_core::clock::Millis;
 use serde::{Deserialize, Serialize};
 
+use super::leases::Lease;
 use super::names::{self, node_name};
 use super::validation::{Checked, at, check_nodes, require};
 
@@ -130,6 +131,9 @@ pub struct Fault {
     /// The node that has the fault. The default is a random node.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "names")]
     pub node: Option<usize>,
+    /// In place of `node`: the name of a lock, or of a task such as `tasks/*`. The fault hits the node of its holder.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holder: Option<String>,
     /// The index of the node at the other end of the link.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "names")]
     pub peer: Option<usize>,
@@ -162,8 +166,9 @@ impl FaultKind {
         match self {
             Partition => &["groups!"],
             Split | Ring | Swizzle | Join => &[],
-            OneWay => &[NODE, "peer"],
-            Flap => &[NODE, "period!"],
+            Isolate | Pause | Kill | Crash => &[NODE, "holder"],
+            OneWay => &[NODE, "holder", "peer"],
+            Flap => &[NODE, "holder", "period!"],
             Loss => &["p!"],
             Slow => &["factor!"],
             Skew | Jump => &[NODE, "ms!"],
@@ -181,6 +186,17 @@ impl FaultKind {
 }
 
 impl Fault {
+    /// The same fault at the node that has this lease.
+    #[must_use]
+    pub fn at_holder(&self, lease: &Lease) -> Self {
+        Self { node: Some(lease.node), holder: Some(lease.lock.clone()), ..self.clone() }
+    }
+
+    /// The finding if nobody has the role that the fault names.
+    pub fn without_holder(&self) -> String {
+        format!("the fault `{self}` found no holder, so nothing was tested. Check the name, or begin the fault later")
+    }
+
     /// True if the fault ends by itself at once. A crashed node without `heal` restarts.
     pub(super) fn is_momentary(&self) -> bool {
         self.kind.is_instant() || matches!(self.kind, FaultKind::Crash | FaultKind::Kill) && self.heal.is_none()
@@ -190,6 +206,7 @@ impl Fault {
     pub(super) fn check(&self, nodes: usize) -> Checked {
         let given = [
             (NODE, self.node.is_some()),
+            ("holder", self.holder.is_some()),
             ("peer", self.peer.is_some()),
             ("groups", self.groups.is_some()),
             ("period", self.period.is_some()),
@@ -209,6 +226,8 @@ impl Fault {
                 _ => {}
             }
         }
+        let is_one = self.holder.is_none() || self.node.or(self.peer).is_none();
+        require(is_one, "holder", "`holder` chooses the node: remove `node` and `peer`")?;
         check_nodes(self.node.as_slice(), nodes, NODE)?;
         check_nodes(self.peer.as_slice(), nodes, "peer")?;
         check_nodes(&self.groups.as_deref().unwrap_or_default().concat(), nodes, "groups")?;
@@ -258,6 +277,9 @@ impl fmt::Display for Fault {
         }
         if let Some(node) = self.node {
             write!(f, " {}", node_name(node))?;
+        }
+        if let Some(lock) = &self.holder {
+            write!(f, " (the holder of `{lock}`)")?;
         }
         if let Some(peer) = self.peer {
             write!(f, " -> {}", node_name(peer))?;

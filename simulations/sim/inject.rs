@@ -54,7 +54,13 @@ impl Faults {
 
     pub(super) fn begin(&mut self, driver: &mut Driver, index: usize) {
         let world = &mut driver.world;
-        let fault = world.plan.scenario.faults[index].clone();
+        let mut fault = world.plan.scenario.faults[index].clone();
+        if let Some(name) = &fault.holder {
+            match world.evidence.leases.of_role(name, world.now_us) {
+                Some(lease) => fault = fault.at_holder(lease),
+                None => return world.fail("unchecked", None, fault.without_holder()),
+            }
+        }
         let node = fault.node.unwrap_or(0);
         if self.healed || node >= world.hosts.len() {
             return;
@@ -139,11 +145,9 @@ impl Faults {
             return;
         }
         let world = &mut driver.world;
-        let fault = world.plan.scenario.faults[index].clone();
-        let node = fault.node.unwrap_or(0);
-        if let Some(outage) = world.evidence.outages.get_mut(&index) {
-            outage.until_us.get_or_insert(world.now_us);
-        }
+        let Some(outage) = world.evidence.outages.get_mut(&index) else { return };
+        outage.until_us.get_or_insert(world.now_us);
+        let (fault, node) = (outage.fault.clone(), outage.fault.node.unwrap_or(0));
         world.happened(node, None, What::Healed, index as u64, || fault.to_string());
         for (from, to) in self.cuts.remove(&index).unwrap_or_default() {
             world.heal(from, to);
@@ -213,7 +217,7 @@ impl Faults {
         if !self.lasting.contains(&index) {
             return;
         }
-        let fault = driver.world.plan.scenario.faults[index].clone();
+        let fault = driver.world.evidence.outages[&index].fault.clone();
         if fault.kind == FaultKind::Evict {
             return driver.programs.evictions.step(&mut driver.world, index, fault.node.unwrap_or(0), step);
         }

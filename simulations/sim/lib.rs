@@ -64,7 +64,7 @@
 //! | [`scenario`], [`fault`], `validation`, `names` | the scenario file, and its rules |
 //! | [`actor`], [`invariant`], [`expression`], `acting` | the user's own program, and what must hold for it |
 //! | `expectations` | the tables `[[expect]]` |
-//! | [`story`], `evidence`, `plain` | the story of a failure |
+//! | [`story`], `evidence`, `leases`, `plain` | the story of a failure |
 //! | `plan` | the choices that a seed makes |
 //! | `run`, `closing` | the phases of a run (faults, healing, deleting) and its result |
 //! | `simulation` | the event loop. It owns the clients, the faults and the driver |
@@ -129,6 +129,8 @@ mod keys;
 mod knowledge;
 mod laws;
 mod leased;
+#[doc(hidden)]
+pub mod leases;
 mod links;
 mod locks;
 mod merges;

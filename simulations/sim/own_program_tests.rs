@@ -8,6 +8,7 @@ use super::invariant::Invariant;
 use super::plan::LIMITS;
 use super::scenario::Expectation;
 use super::story::Story;
+use super::trace::What;
 use super::validation::ALERTS;
 use super::workload::Kind;
 use super::{RunOptions, RunOutcome, Scenario, run, shrink};
@@ -16,7 +17,8 @@ const FAULTY: &str = include_str!("../../examples/overbooking/faulty.toml");
 const FIXED: &str = include_str!("../../examples/overbooking/fixed.toml");
 const HEAD: &str = "version = 1\nname = 'x'\n";
 const CUT: &str = "fault = [{ at = '900ms', kind = 'isolate', node = 'node-1', heal = '3s' }]\n";
-const WRITER: &str = "[[actor]]\nname = 'a'\nuntil = '2s'\ndocument = 'jobs/{node}'\nput = \"{'n': turn}\"\n";
+const WRITER: &str =
+    "[[actor]]\nname = 'a'\nfrom = '500ms'\nuntil = '2s'\ndocument = 'jobs/{node}'\nput = \"{'n': turn}\"\n";
 
 fn parse(text: &str) -> Scenario {
     Scenario::parse_simulated(text).unwrap_or_else(|error| panic!("{error}"))
@@ -95,7 +97,38 @@ fn both_sides_use_up_a_rate_limit_and_break_a_rule() {
     );
     let story = story(&limit);
     assert!(story.text.contains("the rule `three calls` does not hold for limits/api") && story.separated, "{story}");
-    assert_passes(&outcome(&format!("{limit}nodes = ['node-2']")));
+    assert_passes(&outcome(&format!("{limit}from = '500ms'\nnodes = ['node-2']")));
+}
+
+#[test]
+fn each_recipe_passes_and_its_scenario_fails_without_it() {
+    macro_rules! recipes {
+        ($($name:literal),*) => { [$(($name, include_str!(concat!("../../examples/recipes/", $name, ".toml")))),*] };
+    }
+    for (name, text) in recipes!["count", "update", "lock", "stock", "name", "leader", "wait"] {
+        assert!(include_str!("../../docs/data/recipes.md").contains(&format!("examples/recipes/{name}.toml")));
+        let without = text.lines().filter(|line| !line.ends_with("# recipe"));
+        let without = Vec::from_iter(without.map(|line| line.trim_start_matches("# without: "))).join("\n");
+        assert_passes(&run(&parse(text), 1, RunOptions::default()));
+        let finding = run(&parse(&without), 1, RunOptions::default()).finding;
+        assert_eq!(finding.as_ref().map(|it| it.oracle), Some("invariant"), "{name}: {finding:?}");
+    }
+}
+
+#[test]
+fn a_fault_hits_the_holder_and_the_story_names_its_lease() {
+    let text = format!(
+        "{HEAD}fault = [{{ at = '2s', kind = 'isolate', holder = 'cr*', heal = '7s' }}]\n\
+             expect = [{{ oracle = 'leases' }}]\n[[actor]]\nname = 'a'\nlock = {{ name = 'cron', keep = true }}\n\
+             document = 'bills/{{node}}'\npatch = \"{{'turn': turn}}\""
+    );
+    let right = run(&parse(&text), 1, RunOptions { record: true, ..RunOptions::default() });
+    assert_passes(&right);
+    let node_of = |what| right.entries.iter().find(|entry| entry.what == what).unwrap().node;
+    assert_eq!([node_of(What::Fault), node_of(What::Expiry)], [node_of(What::Grant); 2]);
+    let wrong = format!("{text}\n[[invariant]]\nname = 'one'\ncheck = 'size(bills) < 2'");
+    let story = run(&parse(&wrong), 1, RunOptions::default()).story.unwrap();
+    assert!(story.leases[0].contains("gets `cron` (token 1") && story.leases[0].contains("expired at"), "{story}");
 }
 
 #[test]
@@ -124,6 +157,11 @@ fn a_run_that_checks_nothing_does_not_pass() {
         (format!("{WRITER}{invariant}check = 'size(a) == 1'\n[documents.'a/1']"), "nobody wrote to its collections"),
         (format!("{WRITER}[[collections.job.rules]]\nname = 'r'\ncheck = 'doc.n > 0'"), "nobody wrote to `job`"),
         (format!("{WRITER}[[expect]]\noracle = 'decided'"), "nobody asked the voters"),
+        (format!("{WRITER}[[expect]]\noracle = 'leases'"), "no lease expired"),
+        (format!("{CUT}{}", WRITER.replace("500ms", "1s")), "no actor had a turn before the fault `isolate node-1`"),
+        (format!("{CUT}{WRITER}turns = 1"), "no actor tried to write during a fault"),
+        (format!("{}{WRITER}", CUT.replace("node = 'node-1'", "holder = 'a'")), "found no holder"),
+        (format!("{WRITER}test = \"{{'n': 1}}\""), "`n` is not of type quorum"),
     ] {
         let story = story(&tables);
         assert!(story.text.contains(cause), "{tables}: {story}");
@@ -133,6 +171,7 @@ fn a_run_that_checks_nothing_does_not_pass() {
 #[test]
 fn a_conflict_names_its_document_and_the_writes() {
     let writer = WRITER.replace("{node}", "1").replace("turn", "node").replace("'2s'", "'2s'\nturns = 1");
+    let writer = writer.replace("500ms", "1s");
     let story = story(&format!("{CUT}{writer}nodes = ['node-1', 'node-3']\n[[expect]]\noracle = 'no-conflicts'"));
     assert!(story.text.contains("jobs/1 has a conflict in the field `n`") && story.separated, "{story}");
     assert!(story.writes.len() == 2 && story.writes.iter().any(|write| write.change.contains("\"node-3\"")), "{story}");
@@ -160,6 +199,8 @@ fn a_wrong_scenario_gets_the_line_of_its_mistake() {
         (format!("{WRITER}if = 'size(job) > 0'"), "`job` is unknown"),
         (format!("{WRITER}nodes = ['node-4']"), "there is no node-4"),
         (format!("{WRITER}nodes = ['n1']"), "there is no node `n1`"),
+        (format!("{WRITER}[[actor.also]]\ndocument = 'b/{{id}}'\nput = 'nod'"), "`nod` is unknown"),
+        (format!("{fault}kind = 'kill'\nnode = 'node-1'\nholder = 'a'"), "`holder` chooses the node"),
         (format!("{WRITER}release = 'ash'"), "has no limits"),
         (format!("{WRITER}[[invariant]]\nname = 'i'\ncheck = 'true'"), "reads no collection"),
         (format!("{WRITER}[[fault]]\nkind = 'kill'\nat = '3s'"), "after the last actor"),
@@ -216,10 +257,11 @@ fn the_manual_lists_all_fields_of_a_scenario() {
         "[[actor]]",
         "[actor.lock]",
         "[actor.reserve]",
+        "[[actor.also]]",
         "[[invariant]]",
     ];
     let fields = tables.iter().flat_map(|table| {
-        let parent = if table.starts_with("[actor.") { "[[actor]]" } else { "" };
+        let parent = if table.contains("[actor.") { "[[actor]]" } else { "" };
         offered(&Scenario::parse(&format!("{HEAD}{parent}\n{table}\nwrong = 1")).unwrap_err().cause)
     });
     fn variants<T: serde::de::DeserializeOwned + std::fmt::Debug>() -> Vec<String> {

@@ -344,7 +344,7 @@ impl PlanBuilder {
         let nodes = self.scenario.cluster.nodes;
         for fault in &mut self.scenario.faults {
             let rng = &mut self.rng;
-            let drawn = fault.node.is_none();
+            let drawn = fault.node.is_none() && fault.holder.is_none();
             use FaultKind::*;
             match fault.kind {
                 Split => {
@@ -359,6 +359,7 @@ impl PlanBuilder {
                     fault.groups = Some(vec![(0..cut.min(nodes)).collect(), (cut.min(nodes)..nodes).collect()]);
                 }
                 Ring | Swizzle | Loss | Slow | Join | Partition => {}
+                _ if fault.holder.is_some() => {}
                 _ => _ = fault.node.get_or_insert_with(|| rng.index(nodes)),
             }
             match fault.kind {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use folkmoot_core::engine::paxos::{FieldsOutcome, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult};
+use folkmoot_fleet::leases::LeaseNews;
 use folkmoot_fleet::{capacity, tasks, vms};
 
 use super::acting::Acting;
@@ -120,6 +121,12 @@ impl Programs {
             }
             Question::Fence(replica, next) => self.fences.on_answer(world, replica, next, outcome),
             Question::Flow(question) => {
+                let takes = question.asked.as_ref().is_some_and(|asked| asked.change.take.is_some());
+                if world.plan.scenario.is_about_own_program()
+                    && let Some(news) = outcome.as_ref().ok().and_then(|it| LeaseNews::of(&question.name, takes, it))
+                {
+                    world.evidence.leases.note(world.now_us, host, news);
+                }
                 let verdict = self.check_answer(world, *question, &outcome);
                 world.record_verdict(host, verdict);
                 if let Some(process) = &world.hosts[host].process {

@@ -140,7 +140,12 @@ impl World {
     fn outcome(mut self, converged_us: Option<u64>, metrics: RunMetrics) -> RunOutcome {
         self.probes.reached_if(Probe::AckUnknown, self.promises.unknown > 0);
         let (hash, story) = (self.trace.hash(), self.story());
-        let (entries, dropped) = self.trace.into_entries();
+        let leases = if self.trace.is_recording() { self.evidence.leases.entries(self.now_us) } else { Vec::new() };
+        let (mut entries, dropped) = self.trace.into_entries();
+        if !leases.is_empty() {
+            entries.splice(..0, leases);
+            entries.sort_by_key(|entry| entry.at_us);
+        }
         RunOutcome {
             seed: self.plan.seed,
             hash,

@@ -10,6 +10,7 @@ use folkmoot_core::document::toml::check_toml;
 use folkmoot_core::engine::Expiry;
 use folkmoot_fleet::capacity::Amounts;
 use serde::{Deserialize, Serialize, Serializer};
+use serde_json::{Map, Value as Json};
 use toml::de::{DeTable, DeValue};
 
 use super::actor::Actor;
@@ -258,6 +259,8 @@ pub enum Expectation {
     Voters,
     /// No node is wrong for over 10 s about whether a member runs and can be reached, or is behind for so long.
     Members,
+    /// A lease expires, and its holder then stops the work that it did under this lease.
+    Leases,
 }
 
 /// The event from which a time limit counts. Each node must get all earlier writes within that time.
@@ -488,11 +491,18 @@ impl Scenario {
         actors.chain(self.has_workload().then_some(self.workload.until.0)).max().unwrap_or(0)
     }
 
+    /// Splits the fields of a document into the plain ones, and those that a quorum decides.
+    pub fn split_quorum(&self, document: &str, fields: &Map<String, Json>) -> (Map<String, Json>, Map<String, Json>) {
+        let schema = self.collections.get(collection_of(document));
+        let kind = |field: &str| Some(schema?.field(field)?.kind);
+        fields.clone().into_iter().partition(|(field, _)| kind(field) != Some(folkmoot_core::crdt::FieldKind::Quorum))
+    }
+
     /// The collections that the scenario names. Each is a variable of its expressions.
     pub fn known_collections(&self) -> BTreeSet<String> {
         let declared = self.collections.keys().chain(self.invariants.iter().flat_map(Invariant::named_collections));
         let filled = self.documents.keys().map(|name| collection_of(name));
-        let written = self.actors.iter().filter_map(Actor::collection);
+        let written = self.actors.iter().flat_map(Actor::collections);
         declared.map(String::as_str).chain(filled).chain(written).map(str::to_owned).collect()
     }
 }

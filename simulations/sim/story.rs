@@ -1,4 +1,4 @@
-//! The story of a failure: the check, the documents, the writes that collided, and the fault that separated them.
+//! The story of a failure: the check, the documents, the writes that collided, their leases, and the faults.
 //!
 //! It is made from plain data. So the simulator and `folkmoot chaos` share it.
 
@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::fault::{Fault, FaultKind};
 use super::invariant::Documents;
+use super::leases::Leases;
 use super::names::{self, node_name};
 
 /// A story lists at most this many documents, writes and faults. It counts the others.
@@ -87,6 +88,12 @@ pub struct Story {
     pub more_faults: usize,
     /// True if the faults separated the writes.
     pub separated: bool,
+    /// The leases under which the writes were made, with their fencing tokens.
+    pub leases: Vec<String>,
+    /// The number of further such leases.
+    pub more_leases: usize,
+    /// Names a write that came after the end of its lease.
+    pub cause: Option<String>,
     /// The command that repeats the run. The caller sets it.
     pub repeat: Option<String>,
 }
@@ -176,6 +183,14 @@ impl Story {
         story
     }
 
+    /// Adds the leases of the writers.
+    #[must_use]
+    pub fn with_leases(self, leases: &Leases) -> Self {
+        let (mut leases, cause) = leases.explain(&self.writes, self.at_us);
+        let more_leases = leases.len().saturating_sub(SHOWN_MAX);
+        Self { leases: leases.split_off(more_leases), more_leases, cause, ..self }
+    }
+
     /// Lists the writes that did not reach all nodes in time, in place of collisions.
     pub(super) fn with_late(self, writes: &[&Written]) -> Self {
         let more_writes = writes.len().saturating_sub(SHOWN_MAX);
@@ -221,6 +236,8 @@ impl fmt::Display for Story {
         if self.collided && !self.separated {
             write!(f, "\n  No fault separated them: a write takes time to reach the other nodes.")?;
         }
+        section(f, "The leases", self.leases.iter().cloned(), self.more_leases)?;
+        section(f, "The likely cause", self.cause.iter().cloned(), 0)?;
         let title = if self.separated { "What separated them" } else { "The faults until then" };
         section(f, title, self.faults.iter().cloned(), self.more_faults)?;
         section(f, "Repeat the run", self.repeat.iter().cloned(), 0)

@@ -60,6 +60,12 @@ pub enum What {
     Failed,
     /// A client does not know whether its write was made.
     Unknown,
+    /// A client got a lock, a task or a VM.
+    Grant,
+    /// It gave its lease up in time.
+    Release,
+    /// Its lease ran out.
+    Expiry,
 }
 
 /// Holds the hash of all steps. In a recorded run, it also holds the steps. Two runs with the same hash took the same

@@ -16,7 +16,8 @@ use folkmoot_core::engine::paxos::decision::check_lock;
 use folkmoot_core::engine::paxos::lock::{LEASE_MS_MAX, LEASE_MS_MIN};
 use folkmoot_fleet::capacity::check_amounts;
 
-use super::actor::{Actor, VARIABLES};
+use super::actor::{Actor, Target, VARIABLES};
+use super::expression::Expression;
 use super::fault::{Fault, FaultKind, check_node};
 use super::invariant::Invariant;
 use super::plan::{LIMITS, set_limit};
@@ -259,7 +260,8 @@ impl Scenario {
             let address = Address::parse(name).map_err(|error| at("", error))?;
             check_writable(address.collection()).map_err(|cause| at("", cause))?;
             let schema = self.collections.get(address.collection()).cloned().unwrap_or_default();
-            try_put(&address, schema, Write::Put(fields.clone())).map_err(|error| at("", format!("{name}: {error}")))
+            try_put(&address, schema, Write::Put(self.split_quorum(name, fields).0))
+                .map_err(|error| at("", format!("{name}: {error}")))
         })?;
         each("capacity", &self.capacity, |worker, limits| {
             Address::new(folkmoot_fleet::capacity::COLLECTION, worker).map_err(|error| at("", error))?;
@@ -287,24 +289,26 @@ impl Scenario {
     }
 
     fn check_script(&self, actor: &Actor, collections: &BTreeSet<String>) -> Checked {
-        let cause = "an actor needs a `document` that begins with its collection, such as \"jobs/{node}-{turn}\"";
-        let collection = actor.collection().ok_or_else(|| at("document", cause))?;
-        check_writable(collection).map_err(|cause| at("document", cause))?;
-        for expression in actor.document.iter().flat_map(|document| document.expressions()) {
-            expression.check(&VARIABLES, collections).map_err(|cause| at("document", cause))?;
-        }
         let own = [&VARIABLES[..], &["doc", "id"]].concat();
-        for (key, expression) in actor.expressions() {
-            expression.check(&own, collections).map_err(|cause| at(key, cause))?;
-            require(actor.lock.is_some() || !expression.uses("token"), key, "`token` needs a `lock`")?;
-        }
-        let edits = [&actor.patch, &actor.incr, &actor.add, &actor.remove].into_iter().any(Option::is_some);
-        let ways = [actor.put.is_some(), actor.delete, edits].into_iter().filter(|is_used| *is_used).count();
-        require(
-            ways == 1,
-            "",
-            "an actor needs either `put`, or `delete`, or some of `patch`, `incr`, `add`, `remove`",
-        )?;
+        let check = |key: &str, expression: &Expression, known: &[&str]| {
+            expression.check(known, collections).map_err(|cause| at(key, cause))?;
+            require(actor.lock.is_some() || !expression.uses("token"), key, "`token` needs a `lock`")
+        };
+        let check_target = |target: &Target, in_name: &[&str]| {
+            let cause = "an actor needs a `document` that begins with its collection, such as \"jobs/{node}-{turn}\"";
+            let start = target.document.as_ref().and_then(|document| document.start().split_once('/'));
+            check_writable(start.ok_or_else(|| at("document", cause))?.0).map_err(|cause| at("document", cause))?;
+            let mut parts = target.document.iter().flat_map(|document| document.expressions());
+            parts.try_for_each(|part| check("document", part, in_name))?;
+            target.expressions().try_for_each(|(key, expression)| check(key, expression, &own))?;
+            let edits = target.expressions().any(|(key, _)| key != "put");
+            let ways = [target.put.is_some(), target.delete, edits].into_iter().filter(|is_used| *is_used).count();
+            let cause = "an actor needs either `put`, or `delete`, or some of `patch`, `incr`, `add`, `remove`";
+            require(ways == 1, "", cause)
+        };
+        check_target(&actor.targets()[0], &VARIABLES)?;
+        each("also", actor.also.iter().enumerate(), |_, target| check_target(target, &own))?;
+        actor.expressions().into_iter().try_for_each(|(key, expression)| check(key, expression, &own))?;
         require(actor.otherwise.is_none() || actor.lock.is_some(), "otherwise", "`otherwise` needs a `lock`")?;
         let workers = [("reserve", actor.reserve.as_ref().map(|it| &it.worker)), ("release", actor.release.as_ref())];
         for (key, worker) in workers.into_iter().filter_map(|(key, worker)| Some((key, worker?))) {

@@ -41,6 +41,42 @@ pub async fn ask_lock<H: Host>(host: &H, name: &str, change: LockChange) -> Resu
     }
 }
 
+/// What an answer of the voters tells about the lease of a lock, a task or a VM. Tests tell their stories from this.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct LeaseNews {
+    /// The name of the lock, or of the document.
+    pub lock: String,
+    /// The latest fencing token.
+    pub token: u64,
+    /// `None` if the lock is free.
+    pub holder: Option<String>,
+    /// The length of the lease.
+    pub lease_ms: u64,
+    /// Rises with each renewal.
+    pub renewal: u64,
+    /// True if the node that asked has got the lease.
+    pub is_grant: bool,
+}
+
+impl LeaseNews {
+    /// The target of the lines in the log of a node. They have the level `debug`.
+    pub const LOG_TARGET: &'static str = "folkmoot::leases";
+
+    /// `takes` is true if the request was a change of fields that also takes their lock.
+    pub fn of(name: &str, takes: bool, reply: &QuorumReply) -> Option<Self> {
+        let (lock, is_grant) = match reply {
+            QuorumReply::Lock(verdict) => (verdict.lock(), matches!(verdict, LockVerdict::Granted(_))),
+            QuorumReply::Fields(verdict) => {
+                (&verdict.guard.lock, takes && verdict.outcome == folkmoot_core::engine::paxos::FieldsOutcome::Done)
+            }
+            _ => return None,
+        };
+        let (holder, token) = (lock.held.as_ref().map(|held| held.holder.clone()), lock.token);
+        let (lease_ms, renewal) = lock.held.as_ref().map_or((0, 0), |held| (held.lease_ms, held.renewal));
+        (token > 0).then(|| Self { lock: name.to_owned(), token, holder, lease_ms, renewal, is_grant })
+    }
+}
+
 /// Asks a quorum for the state of a lock. If somebody holds the lock, this node starts to watch its lease.
 pub async fn read_lock<H: Host>(host: &H, name: &str) -> Result<Lock, LockError> {
     check_lock(name)?;

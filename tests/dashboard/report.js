@@ -42,6 +42,11 @@ try {
   const before = await picture();
   await page.getByRole('list', { name: 'Legend' }).getByLabel('A client writes').uncheck();
   assert.notEqual(await picture(), before, 'the legend hides the writes');
+  const [plain, sent] = [await picture(), page.getByRole('button', { name: / (send|arrive|link|disk) / })];
+  assert.equal(await sent.count(), 0, 'the messages are hidden at first');
+  await page.getByLabel('Show the messages between the nodes').check();
+  await sent.first().waitFor();
+  assert.notEqual(await picture(), plain);
   await page.keyboard.press('ArrowRight');
   await page.waitForFunction(() => document.querySelector('.slider input').value > 0);
 

@@ -91,14 +91,14 @@ impl Clients {
     }
 
     /// Runs the workload of the scenario.
-    pub async fn run(self: &Arc<Self>, plan: &Plan) {
+    pub async fn run(self: &Arc<Self>, plan: &Plan, lag: Duration) {
         let (workload, nodes) = (&plan.scenario.workload, self.nodes.len());
         let mut generator = WorkloadGenerator::new(workload, plan.seed);
         let mut rng = Rng::of(plan.seed, "clients");
         let mut at_us = workload.from.us();
         let (mut number, mut tasks) = (0u64, JoinSet::new());
         while workload.rate > 0.0 && at_us < workload.until.us() {
-            sleep_until(self.start + Duration::from_micros(at_us)).await;
+            sleep_until(self.start + lag + Duration::from_micros(at_us)).await;
             at_us += rng.gap(1e6 / workload.rate).max(1);
             let client = rng.index(workload.clients.max(1));
             let Some(transaction) = generator.transaction(client) else { continue };

@@ -23,8 +23,9 @@ use crate::sim::file;
 /// Test your program on real nodes, with faults
 ///
 /// Starts a cluster, and runs COMMAND once for each node. It gets the address of its node in $FOLKMOOT_API, and the name
-/// in $FOLKMOOT_NODE. After the faults of the scenario, the nodes settle. The exit code is 9 if the command fails, if a
-/// rule of a schema, an invariant or an expectation is broken, or if nothing was written during the faults.
+/// in $FOLKMOOT_NODE. The time of the scenario begins when each copy has sent a request. After the faults, the nodes
+/// settle. The exit code is 9 if the command fails, if a rule of a schema, an invariant or an expectation is broken, or
+/// if nothing was written during the faults.
 ///
 /// A worker that never ends gets SIGTERM 2 s after the last fault. If your command must end by itself, use --wait.
 /// Without COMMAND, the workload of the scenario tests Folkmoot itself. Only faults of single packets need root.
@@ -38,7 +39,7 @@ Examples:
   folkmoot chaos split-brain --print  # the text, as a start for your own scenario
   folkmoot chaos my.toml --repeat 10 --report run.html -- python3 worker.py", list_built_in()))]
 pub struct ChaosArgs {
-    /// A TOML file, or a built-in scenario: split-brain, no-quorum, restarts or pauses
+    /// A TOML file, or a built-in scenario: split-brain, no-quorum, restarts, pauses or leader
     #[arg(value_name = "SCENARIO", required_unless_present = "clean")]
     scenario: Option<PathBuf>,
     /// Your program, and its arguments

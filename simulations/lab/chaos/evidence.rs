@@ -1,10 +1,13 @@
 //! Collects the facts for the story of a failure: the documents, and their writes from the history of a node.
 
+use std::collections::BTreeSet;
+
 use folkmoot_client::RequestOptions;
-use folkmoot_contract::{Conflict, DiffKind, DocumentVersion, Time};
+use folkmoot_contract::{Conflict, DiffKind, DocumentVersion, RecentChanges, Time};
 use folkmoot_core::document::Address;
 use folkmoot_sim::invariant::Documents;
 use folkmoot_sim::story::{Origin, Outage, Story, Written};
+use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use crate::driver::{Driver, NodeInfo};
@@ -93,6 +96,34 @@ impl Evidence {
         // A deletion is no sibling, but the history has it.
         Some(Vec::from_iter(siblings)).filter(|_| conflict.class != "deletion").unwrap_or_default()
     }
+}
+
+/// The writes to the user's documents since `began`, in the order of time. Some are listed twice.
+pub async fn all_writes(driver: &Driver, began: Time) -> Result<Vec<Written>, String> {
+    let client = driver.running().into_iter().next().ok_or("no node is running")?.client;
+    let unreadable = |error: folkmoot_client::Error| format!("cannot read the history of the run: {error}");
+    let (mut writes, mut query) = (Vec::new(), json!({ "from": began.to_string(), "limit": 1_000 }));
+    loop {
+        let page = client.call::<RecentChanges>(Method::GET, "/v1/changes", &query).await;
+        let page = page.map_err(unreadable)?;
+        for change in page.items {
+            let at_us = change.at.0.ms().saturating_sub(began.0.ms()) * 1_000;
+            let write = |node| Written { at_us, node, document: change.diff.document.clone(), ..Written::default() };
+            writes.extend(change.by.iter().filter_map(|name| driver.index_of(name).ok()).map(write));
+        }
+        let Some(next) = page.next else { break };
+        query["after"] = next.into();
+    }
+    // A write of the same value is no change, but it is work. Such a loop begins early, and repeats its documents.
+    let mut seen = BTreeSet::new();
+    let oldest = writes.iter().rev().map(|write| write.document.clone()).filter(|name| seen.insert(name.clone()));
+    for name in Vec::from_iter(oldest.take(DOCUMENTS_MAX)) {
+        let Ok(address) = Address::parse(&name) else { continue };
+        let history = client.history().versions(&address, None, VERSIONS_MAX).await.map_err(unreadable)?;
+        writes.extend(history.items.iter().flat_map(|version| written(&name, version, driver, began)));
+    }
+    writes.sort_by_key(|write| write.at_us);
+    Ok(writes)
 }
 
 /// The writes that made a version. The first documents of the scenario are no writes of the run.

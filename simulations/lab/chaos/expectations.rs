@@ -7,6 +7,7 @@ use folkmoot_client::view::all_equal;
 use folkmoot_core::clock::Millis;
 use folkmoot_sim::Scenario;
 use folkmoot_sim::fault::name_of;
+use folkmoot_sim::leases::Leases;
 use folkmoot_sim::scenario::{After, Expect, Expectation};
 use folkmoot_sim::voters;
 use futures::future::join_all;
@@ -14,7 +15,7 @@ use reqwest::Method;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::chaos::evidence::Evidence;
+use crate::chaos::evidence::{self, Evidence};
 use crate::chaos::history::Recorder;
 use crate::chaos::observer::Observer;
 use crate::chaos::stage::Stage;
@@ -120,6 +121,9 @@ pub struct End<'a> {
     pub not_joined: &'a [String],
     /// The start of the run.
     pub began: folkmoot_contract::Time,
+    pub leases: &'a Leases,
+    /// The time at which the command was told to stop. Its last lease then expires without being a test.
+    pub stopped_us: u64,
 }
 
 impl End<'_> {
@@ -136,6 +140,7 @@ impl End<'_> {
                 }
                 self.observer.has_counted_conflicts().then(|| "a node had a conflict for a moment".to_owned())
             }
+            Expectation::Leases => return Some(self.check_leases(name).await),
             Expectation::Joined => return Some(Verdict::new(name, nodes, self.not_joined.to_vec())),
             Expectation::Decided => {
                 let (asked, mut undecided) = self.recorder.undecided();
@@ -150,6 +155,18 @@ impl End<'_> {
             }
         };
         Some(Verdict::new(name, nodes, Vec::from_iter(wrong)))
+    }
+
+    async fn check_leases(&self, name: String) -> Verdict {
+        let writes = evidence::all_writes(&self.stage.driver, self.began).await;
+        match writes.and_then(|writes| self.leases.check(&writes, self.stopped_us)) {
+            Ok(None) => Verdict::new(name, 1, Vec::new()),
+            Ok(Some(late)) => {
+                let documents = late.documents.into_iter().map(|name| (name, serde_json::Map::new())).collect();
+                Verdict::of_evidence(name, 1, vec![Evidence::of_documents(late.text, late.node, late.at_us, documents)])
+            }
+            Err(text) => Verdict::new(name, 0, vec![text]),
+        }
     }
 
     async fn has_alert(&self, kind: &str) -> Result<(), String> {

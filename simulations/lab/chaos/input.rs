@@ -16,7 +16,7 @@ macro_rules! built_in {
 }
 
 /// The name and the text of each scenario in the program.
-const BUILT_IN: &[(&str, &str)] = built_in!["split-brain", "no-quorum", "restarts", "pauses"];
+const BUILT_IN: &[(&str, &str)] = built_in!["split-brain", "no-quorum", "restarts", "pauses", "leader"];
 
 /// The text of a scenario, and the name that the user gave for it.
 #[derive(Debug)]
@@ -179,6 +179,9 @@ fn refused_writer(scenario: &Scenario, setting: &Setting) -> Option<Refusal> {
     if !setting.has_command && !scenario.actors.is_empty() {
         return Some(("actor".to_owned(), format!("only the simulator runs actors. {add_command}")));
     }
+    if !setting.has_command && scenario.expects.iter().any(|expect| expect.oracle == Expectation::Leases) {
+        return Some(("expect".to_owned(), format!("`leases` tests the holder of a lock. {add_command}")));
+    }
     if !setting.has_command && !has_clients(scenario) && scenario.contest.is_none() {
         let keys = if scenario.workload.is_in_file { "workload.rate" } else { "invariant" };
         return Some((keys.to_owned(), format!("nobody writes in this scenario. {add_command}")));
@@ -202,7 +205,7 @@ fn refused_expectation(scenario: &Scenario) -> Option<Refusal> {
     use Expectation::*;
     scenario.expects.iter().enumerate().find_map(|(index, expect)| {
         let reason = match expect.oracle {
-            Converged | Alert | NoConflicts | Quorum | Joined | Voters => return None,
+            Converged | Alert | NoConflicts | Quorum | Joined | Voters | Leases => return None,
             Decided if has_kind(scenario, Kind::Lock) || has_kind(scenario, Kind::Decide) => return None,
             Decided => "it sees only the answers to `lock` and `decide` in the `mix` of a workload",
             Members => "it cannot ask all nodes about all members twice a second",
@@ -264,7 +267,7 @@ mod tests {
     #[test]
     fn the_built_in_scenarios_need_no_root() {
         for (name, _) in BUILT_IN {
-            for has_command in [false, true] {
+            for has_command in [*name == "leader", true] {
                 let scenario = Source::read(Path::new(name)).unwrap().scenario(&without_root(has_command)).unwrap();
                 assert!(scenario.name == *name && !scenario.faults.is_empty());
                 assert!(list_built_in().contains(&scenario.about));

@@ -9,6 +9,7 @@
 //! | [`stage`] | the nodes: it passes the steps to the driver |
 //! | [`program`] | the user's command |
 //! | [`observer`] | looks at the nodes during the run |
+//! | [`logs`] | the leases and the waiting requests in the logs of the nodes |
 //! | [`invariants`], [`expectations`] | the checks that the scenario asks for |
 //! | [`evidence`] | the documents and writes for the story of a failure |
 //! | [`clients`] | the workload over HTTP, and the answers that clients got |
@@ -31,6 +32,7 @@ pub mod history;
 mod input;
 mod invariants;
 mod lockers;
+mod logs;
 mod observer;
 mod program;
 mod report;

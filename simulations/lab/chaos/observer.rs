@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::chaos::evidence::Evidence;
+use crate::chaos::logs;
 use crate::chaos::stage::Stage;
 use crate::chaos::timeline::entry;
 use crate::chaos::verdict::Verdict;
@@ -115,6 +116,15 @@ impl<'a> Observer<'a> {
         let nodes = self.stage.driver.running();
         join_all(nodes.iter().map(|node| timeout(ANSWER_TIMEOUT, self.read_counters(node)))).await;
         self.observations.lock().writes.values().sum()
+    }
+
+    /// Rises with each request of a client to this node, also while the request still waits. `None` without an answer.
+    pub async fn count_requests(&self, node: &NodeInfo) -> Option<u64> {
+        let answer = timeout(ANSWER_TIMEOUT, node.client.get("/metrics")).await.ok()?.ok()?;
+        let page = String::from_utf8_lossy(&answer.body);
+        let lines = page.lines().filter(|line| !line.contains("route=\"/metrics\""));
+        let answered: u64 = lines.filter_map(|line| sum_of(line, "folkmoot_http_requests_total")).sum();
+        Some(answered + logs::count_waits(&self.stage.driver, node.index) as u64)
     }
 
     /// True if a node has counted a conflict. The conflict may have ended between two looks.

@@ -132,6 +132,10 @@ impl Program {
         self.copies.values().any(Instance::runs)
     }
 
+    pub fn runs_at(&self, node: usize) -> bool {
+        self.copies.get(&node).is_some_and(Instance::runs)
+    }
+
     /// Returns the time that the copies get to end by themselves. `None` for a worker that never ends. If one copy has
     /// ended with success, the command is a script. Then a copy that does not end hangs.
     pub fn time_to_end(&self, wait: Option<Duration>) -> Option<Duration> {

@@ -1,5 +1,6 @@
 //! One run: the clients and the command work while the faults come and go. Then the nodes settle, and are judged.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 use std::sync::Arc;
@@ -7,14 +8,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use folkmoot_contract::Time;
 use folkmoot_core::clock::HybridTime;
+use folkmoot_sim::fault::{Fault, FaultKind};
+use folkmoot_sim::leases::{Lease, Leases, TRIAL_US};
+use folkmoot_sim::scenario::Expectation;
 use folkmoot_sim::story::Outage;
 use folkmoot_sim::trace::What;
-use folkmoot_sim::{Plan, Scenario};
+use folkmoot_sim::{Plan, Scenario, node_name};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use rustix::process::Signal;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::chaos::clients::Clients;
 use crate::chaos::contest::Contest;
@@ -22,6 +26,7 @@ use crate::chaos::evidence::Evidence;
 use crate::chaos::expectations::{self, End, Moments};
 use crate::chaos::input::has_clients;
 use crate::chaos::invariants::{self, Invariants};
+use crate::chaos::logs;
 use crate::chaos::observer::Observer;
 use crate::chaos::program::{Guards, Program};
 use crate::chaos::report::Report;
@@ -34,6 +39,12 @@ const SETTLE_TIME: Duration = Duration::from_secs(30);
 /// A command that never ends works this long after the last fault, and at least `WORK_MS_MIN` in all.
 const AFTER_HEAL_MS: u64 = 2_000;
 const WORK_MS_MIN: u64 = 5_000;
+/// Each copy of the command must send its first request within this time.
+const START_TIME: Duration = Duration::from_secs(60);
+/// A fault waits this long for the first holder of its lock, and for the end of that lease.
+const LEASE_TIME: Duration = Duration::from_secs(120);
+/// The pause between two looks at the requests or the leases of the nodes.
+const LOOK: Duration = Duration::from_millis(100);
 /// The run checks at this interval whether the command has ended.
 const TICK: Duration = Duration::from_millis(20);
 
@@ -78,6 +89,16 @@ struct Director<'a> {
     /// True if no writer was left when the first fault was due.
     has_ended_early: bool,
     not_joined: Vec<String>,
+    /// The plan with the nodes that its roles stood for, and its steps.
+    plan: Plan,
+    timeline: Timeline,
+    /// The leases whose holders a fault has hit, by the index of the fault.
+    hit: BTreeMap<usize, Lease>,
+    /// The time by which the scenario lags behind the run, because it has waited for the command.
+    lag: Duration,
+    /// The reasons why the faults could not meet the command at work.
+    missed: Vec<String>,
+    stopped_us: u64,
 }
 
 pub async fn run(plan: &Plan, options: &Options<'_>) -> Result<Report, Error> {
@@ -114,9 +135,11 @@ pub async fn run(plan: &Plan, options: &Options<'_>) -> Result<Report, Error> {
 impl Run<'_> {
     async fn play(&self, contest: Option<Contest>) -> Result<Report, Error> {
         let mut director = Director::new(self, contest).await;
+        director.start_commands().await?;
         self.clients.record_voters(self.stage).await;
+        let lag = director.lag;
         let clients = async {
-            self.clients.run(self.plan).await;
+            self.clients.run(self.plan, lag).await;
             self.moments.send_modify(|moments| moments.clients_ended = Some(Instant::now()));
             Ok(())
         };
@@ -153,8 +176,8 @@ impl Run<'_> {
         self.options.output.say(progress(self.start.elapsed(), text));
     }
 
-    fn at(&self, ms: u64) -> Instant {
-        self.start + Duration::from_millis(ms)
+    fn leases(&self) -> Leases {
+        logs::leases(&self.stage.driver, self.began)
     }
 
     fn now_us(&self) -> u64 {
@@ -179,43 +202,127 @@ impl<'a> Director<'a> {
             writes_in_faults: 0,
             has_ended_early: false,
             not_joined: Vec::new(),
+            plan: run.plan.clone(),
+            timeline: Timeline::of(run.plan),
+            hit: BTreeMap::new(),
+            lag: Duration::ZERO,
+            missed: Vec::new(),
+            stopped_us: 0,
+        }
+    }
+
+    /// The moment for a time of the scenario.
+    fn at(&self, ms: u64) -> Instant {
+        self.run.start + self.lag + Duration::from_millis(ms)
+    }
+
+    /// Starts the copies, and begins the time of the scenario when each has reached its node, or has ended. Otherwise
+    /// the faults could be over before a slow program has begun to work.
+    async fn start_commands(&mut self) -> Result<(), Error> {
+        let (run, mut awaited) = (self.run, Vec::new());
+        for node in run.stage.driver.running() {
+            self.report.entries.push(entry(0, node.index, What::Start, "serves"));
+            if !run.options.command.is_empty() {
+                awaited.push((run.observer.count_requests(&node).await.unwrap_or(u64::MAX), node));
+            }
+        }
+        if awaited.is_empty() {
+            return Ok(());
+        }
+        for (_, node) in &awaited {
+            self.start_command(node.index).await?;
+        }
+        while !awaited.is_empty() && run.start.elapsed() < START_TIME {
+            sleep(LOOK).await;
+            for (before, node) in std::mem::take(&mut awaited) {
+                if self.program.runs_at(node.index) && run.observer.count_requests(&node).await <= Some(before) {
+                    awaited.push((before, node));
+                }
+            }
+        }
+        self.missed.extend(awaited.iter().map(|(_, node)| {
+            let (node, seconds) = (node_name(node.index), START_TIME.as_secs());
+            format!("the command of {node} sent no request to $FOLKMOOT_API within {seconds} s, so it was not tested")
+        }));
+        self.lag = run.start.elapsed();
+        run.say("the time of the scenario begins");
+        Ok(())
+    }
+
+    /// Gives a fault the node of its role. If nobody has had the lock yet, the scenario waits.
+    async fn find_holder(&mut self, index: usize, fault: &Fault, name: &str) -> bool {
+        let (run, since) = (self.run, Instant::now());
+        loop {
+            if let Some(lease) = run.leases().of_role(name, run.now_us()) {
+                self.plan.scenario.faults[index] = fault.at_holder(lease);
+                self.timeline = Timeline::of(&self.plan);
+                self.hit.insert(index, lease.clone());
+                self.lag += since.elapsed();
+                return true;
+            }
+            if !self.program.runs() || since.elapsed() >= LEASE_TIME / 4 {
+                self.missed.push(fault.without_holder());
+                return false;
+            }
+            sleep(LOOK).await;
+        }
+    }
+
+    /// Prolongs a fault until the holder that it has hit had time to work without its lease.
+    async fn outlast_lease(&mut self, index: usize) {
+        let run = self.run;
+        let is_expected = run.plan.scenario.expects.iter().any(|expect| expect.oracle == Expectation::Leases);
+        let Some(end_us) = self.hit.get(&index).filter(|_| is_expected).and_then(|it| run.leases().end_of(it)) else {
+            return;
+        };
+        let left = Duration::from_micros((end_us + TRIAL_US).saturating_sub(run.now_us()));
+        if !left.is_zero() && left <= LEASE_TIME {
+            run.say(&format!("the fault lasts {:.1} s longer, to outlast the lease", left.as_secs_f64()));
+            self.lag += left;
+            sleep(left).await;
         }
     }
 
     async fn direct(&mut self) -> Result<(), Error> {
         let (run, scenario) = (self.run, &self.run.plan.scenario);
-        for node in 0..scenario.cluster.nodes {
-            self.report.entries.push(entry(0, node, What::Start, "serves"));
-            self.start_command(node).await?;
-        }
         for (index, step) in run.timeline.steps.iter().enumerate() {
-            self.pass_time(run.at(step.at_ms), false).await;
+            self.pass_time(self.at(step.at_ms), false).await;
             if self.outages.is_empty() && !run.options.command.is_empty() && !self.program.runs() {
                 self.has_ended_early = true;
                 if !run.has_own_writers() {
                     break;
                 }
             }
+            let fault = &scenario.faults[step.fault];
+            if let Some(name) = fault.holder.as_ref().filter(|_| !self.hit.contains_key(&step.fault))
+                && (step.part != Part::Begins || !self.find_holder(step.fault, fault, name).await)
+            {
+                continue;
+            }
+            if step.part == Part::Ends && fault.kind != FaultKind::Flap {
+                self.outlast_lease(step.fault).await;
+            }
             if index + 1 == run.timeline.steps.len() && step.part == Part::Ends {
                 self.not_joined = expectations::not_joined(run.stage).await;
             }
-            self.take(step).await?;
+            self.take(&self.timeline.steps[index].clone()).await?;
         }
         let healed = Instant::now();
         run.moments.send_modify(|moments| moments.healed = Some(healed));
-        let healed_ms = healed.duration_since(run.start).as_millis() as u64;
+        let healed_ms = healed.duration_since(self.at(0)).as_millis() as u64;
         if run.options.wait.is_none() {
             let end_ms = (healed_ms + AFTER_HEAL_MS).max(WORK_MS_MIN).max(scenario.writes_end_ms());
-            self.pass_time(run.at(end_ms), true).await;
+            self.pass_time(self.at(end_ms), true).await;
         }
         let time_to_end = self.program.time_to_end(run.options.wait);
         self.pass_time(healed + time_to_end.unwrap_or_default(), true).await;
+        self.stopped_us = run.now_us();
         self.program.stop(time_to_end).await;
         run.moments.send_modify(|moments| _ = moments.command_ended.get_or_insert_with(Instant::now));
         // If the faults end before the writes, the nodes have until the last write, as in the simulator.
         let until_ms = scenario.workload.until.0;
         if run.timeline.steps.last().is_none_or(|last| last.part != Part::Ends || last.at_ms < until_ms) {
-            sleep_until(run.at(until_ms)).await;
+            sleep_until(self.at(until_ms)).await;
             self.not_joined = expectations::not_joined(run.stage).await;
         }
         Ok(())
@@ -283,7 +390,7 @@ impl<'a> Director<'a> {
 
     /// True if the step ends a fault while an equal one goes on. The driver counts only the cuts.
     fn is_prolonged(&self, step: &Step) -> bool {
-        let own = &self.run.plan.scenario.faults[step.fault];
+        let own = &self.plan.scenario.faults[step.fault];
         let mut others = self.outages.iter().filter(|(index, it)| *index != step.fault && it.until_us.is_none());
         step.part == Part::Ends
             && !matches!(step.act, Act::Heal(_))
@@ -293,7 +400,7 @@ impl<'a> Director<'a> {
     async fn record(&mut self, step: &Step, from_us: u64, at_us: u64) {
         self.report.entries.extend(step.entries(from_us, at_us));
         self.report.done.push((at_us / 1_000, step.words()));
-        let fault = self.run.plan.scenario.faults[step.fault].clone();
+        let fault = self.plan.scenario.faults[step.fault].clone();
         match step.part {
             Part::Begins | Part::Happens => {
                 let is_first = self.outages.is_empty() || step.part == Part::Begins && self.open_faults() == 0;
@@ -320,7 +427,8 @@ impl<'a> Director<'a> {
         let Some(at) = equal_at.map(|at| at.duration_since(run.start)) else { return };
         let command_ended = run.moments.borrow().command_ended.unwrap_or(run.start).duration_since(run.start);
         let last_step_ms = self.report.done.last().map_or(0, |(at_ms, _)| *at_ms);
-        let quiet_ms = run.plan.scenario.workload.until.0.max(last_step_ms).max(command_ended.as_millis() as u64);
+        let until_ms = run.plan.scenario.workload.until.0 + self.lag.as_millis() as u64;
+        let quiet_ms = until_ms.max(last_step_ms).max(command_ended.as_millis() as u64);
         self.report.equal_after_ms = Some((at.as_millis() as u64).saturating_sub(quiet_ms));
         self.report.entries.push(entry(at.as_micros() as u64, 0, What::Event, "all nodes are equal"));
     }
@@ -337,6 +445,9 @@ impl<'a> Director<'a> {
         if self.has_ended_early {
             let wrong = "the command had ended before the first fault, so nothing was tested. Let it work in a loop";
             return Verdict::new(name, 0, vec![wrong.to_owned()]);
+        }
+        if !self.missed.is_empty() {
+            return Verdict::new(name, 0, std::mem::take(&mut self.missed));
         }
         let advice = match run.options.command.is_empty() {
             true => "Change `from`, `until` or `rate` of the workload",
@@ -357,22 +468,23 @@ impl<'a> Director<'a> {
         verdicts.extend(invariants::check_rules(&first, scenario, &conflicts, (*began, self.run.now_us())).await?);
         self.report.conflicts = conflicts.len();
         let (recorder, not_joined) = (&clients.recorder, &self.not_joined);
-        let end = End { stage, scenario, observer, recorder, not_joined, began: *began };
+        let (leases, stopped_us) = (&self.run.leases(), self.stopped_us);
+        let end = End { stage, scenario, observer, recorder, not_joined, began: *began, leases, stopped_us };
         for expect in &scenario.expects {
             verdicts.extend(end.check(expect).await);
         }
         verdicts.extend(deadlines.into_iter().chain([settled]));
         verdicts.extend(self.judge_own_writers().await?);
         verdicts.extend(observer.verdicts());
-        self.close(verdicts).await
+        self.close(verdicts, leases).await
     }
 
     async fn judge_own_writers(&mut self) -> Result<Vec<Verdict>, Error> {
-        let Run { stage, clients, plan, timeline, options, .. } = self.run;
+        let Run { stage, clients, plan, options, .. } = self.run;
         let mut verdicts = Vec::new();
         if has_clients(&plan.scenario) {
             let history = std::mem::take(&mut *clients.history.lock());
-            verdicts.extend(verdict::evaluate(stage, &history, timeline).await?);
+            verdicts.extend(verdict::evaluate(stage, &history, &self.timeline).await?);
             self.report.add_history(history);
             clients.record_voters(stage).await;
             verdicts.extend(clients.check_verbs(stage, options.output).await);
@@ -387,16 +499,18 @@ impl<'a> Director<'a> {
     }
 
     /// Completes the report. The story is about the first failure with documents, or else about the first failure.
-    async fn close(self, verdicts: Vec<Verdict>) -> Result<Report, Error> {
+    async fn close(self, verdicts: Vec<Verdict>, leases: &Leases) -> Result<Report, Error> {
         let Self { run, program, mut report, outages, .. } = self;
         let first_line = verdicts.iter().find_map(|verdict| verdict.wrong.first()?.lines().next());
         let evidence = verdicts.iter().find_map(|verdict| verdict.evidence.clone());
         if let Some(evidence) = evidence.or(first_line.map(|text| Evidence::of_text(text.to_owned(), run.now_us()))) {
             let outages: Vec<Outage> = outages.into_iter().map(|(_, outage)| outage).collect();
-            report.story = Some(evidence.story(&run.stage.driver, run.began, &outages).await);
+            report.story = Some(evidence.story(&run.stage.driver, run.began, &outages).await.with_leases(leases));
         }
         let observations = std::mem::take(&mut *run.observer.observations.lock());
-        report.entries.extend(observations.entries.into_iter().chain(program.entries()));
+        report
+            .entries
+            .extend(observations.entries.into_iter().chain(program.entries()).chain(leases.entries(run.now_us())));
         report.memory_mib_max = observations.memory_kib_max / 1024;
         report.packets = run.stage.hosts.as_ref().map(|hosts| hosts.switch().statistics.clone());
         report.close(verdicts, run.now_us());

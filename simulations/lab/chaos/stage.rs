@@ -6,17 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use folkmoot_client::Client;
 use folkmoot_client::view::ClusterView;
+use folkmoot_client::{Body, Client, WriteOptions};
+use folkmoot_contract::Durability;
 use folkmoot_core::document::{Address, Write};
 use folkmoot_sim::rng::Rng;
 use folkmoot_sim::workload::{COLLECTION, Kind, SCHEMA};
 use folkmoot_sim::{Plan, Scenario, node_name};
 use folkmoot_terminal::exit::Error;
 
-use crate::chaos::deciders;
 use crate::chaos::input::{has_clients, has_kind, needs_packets};
 use crate::chaos::timeline::Act;
+use crate::chaos::{deciders, logs};
 use crate::driver::{Driver, Fault, Hosts, NodeInfo, NodeState, Packets};
 use crate::processes::{until, wait_for_voters};
 use crate::{documents, processes};
@@ -44,6 +45,7 @@ impl Stage {
             names: (0..count).map(node_name).collect(),
             dir: dir.to_owned(),
             store: Some(store.to_owned()),
+            flags: vec![logs::flag()],
             node_flags: node_flags(scenario),
             ..processes::Plan::default()
         };
@@ -157,8 +159,8 @@ impl Stage {
     /// The lines about panics in the logs of the nodes.
     pub fn panics(&self) -> Vec<String> {
         let (plan, mut lines) = (self.driver.plan(), Vec::new());
-        for name in &plan.names {
-            let log = fs::read_to_string(plan.dir.join(format!("{name}.log"))).unwrap_or_default();
+        for (node, name) in plan.names.iter().enumerate() {
+            let log = logs::read(&self.driver, node);
             let bad = log.lines().filter(|line| line.contains("panicked at")).take(3);
             lines.extend(bad.map(|line| format!("{name}: {line}")));
         }
@@ -187,8 +189,15 @@ async fn prepare(node: &Client, scenario: &Scenario) -> Result<(), Error> {
     }
     for (name, fields) in &scenario.documents {
         let refused = |cause: String| Error::Usage(format!("the first document {name} was refused: {cause}"));
-        let write = (Address::parse(name).map_err(|error| refused(error.to_string()))?, Write::Put(fields.clone()));
-        documents::send(node, &[write], "local").await.map_err(|error| refused(error.to_string()))?;
+        let address = Address::parse(name).map_err(|error| refused(error.to_string()))?;
+        let (plain, decided) = scenario.split_quorum(name, fields);
+        let write = [(address.clone(), Write::Put(plain))];
+        documents::send(node, &write, "local").await.map_err(|error| refused(error.to_string()))?;
+        if !decided.is_empty() {
+            let options = WriteOptions { durability: Some(Durability::Quorum), ..WriteOptions::default() };
+            let patched = node.documents().patch(&address, Body::merge_patch(decided.into()), &options).await;
+            patched.map_err(|error| refused(error.to_string()))?;
+        }
     }
     for (worker, limits) in &scenario.capacity {
         node.capacity().set_limits(worker, limits).await?;

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use super::control::{self, Control};
 use super::request::Request;
 use super::screen::Screen;
+use super::temporary::Temporary;
 use crate::driver::{Driver, NodeState, node_name};
 use crate::processes::Plan;
 
@@ -116,15 +117,15 @@ async fn start(plan: Plan) -> Result<Driver, Error> {
     Ok(driver)
 }
 
-/// Creates the named directory, or a temporary one. Dropping the returned `TempDir` removes the temporary directory.
-pub fn directory(named: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::TempDir>), Error> {
+/// Creates the named directory, or a temporary one.
+pub fn directory(named: Option<PathBuf>) -> Result<(PathBuf, Option<Temporary>), Error> {
     if let Some(dir) = named {
         std::fs::create_dir_all(&dir)
             .map_err(|error| Error::Failed(format!("cannot create {}: {error}", dir.display())))?;
         folkmoot_node::store::ownership::check_path(&dir).map_err(|error| Error::Node(error.into()))?;
         return Ok((dir, None));
     }
-    let temporary = tempfile::Builder::new().prefix("folkmoot-").tempdir();
+    let temporary = Temporary::create_in(&std::env::temp_dir());
     let temporary =
         temporary.map_err(|error| Error::Failed(format!("cannot create a temporary directory: {error}")))?;
     Ok((temporary.path().to_owned(), Some(temporary)))

@@ -6,10 +6,13 @@
 //! | `request` | `cut`, `heal` and the other subcommands, as faults of the driver |
 //! | `control` | the socket that carries a subcommand to the running cluster |
 //! | `screen` | the live table, and the lines of JSON |
+//! | `temporary` | the directory of a run without `--dir` |
 
 mod command;
 mod control;
 mod request;
 mod screen;
+mod temporary;
 
 pub use command::{ClusterArgs, cluster, directory};
+pub use temporary::Temporary;

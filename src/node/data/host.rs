@@ -13,6 +13,7 @@ use folkmoot_core::engine::{Now, Replica, write};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::Accounts;
 use folkmoot_fleet::host::FellBehind;
+use folkmoot_fleet::leases::LeaseNews;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
 use folkmoot_fleet::upkeep::{Note, Tables, UpkeepHost};
 use futures::FutureExt;
@@ -54,8 +55,15 @@ impl Host for DataNode {
         self.session.as_deref()
     }
 
-    fn ask(&self, name: &str, request: QuorumRequest) -> impl Future<Output = QuorumResult> + Send {
-        self.inner.ask(move |replica, now| replica.ask_about(name, request, now))
+    async fn ask(&self, name: &str, request: QuorumRequest) -> QuorumResult {
+        let takes = matches!(&request, QuorumRequest::Fields(change) if change.take.is_some());
+        let reply = self.inner.ask(move |replica, now| replica.ask_about(name, request, now)).await?;
+        if tracing::enabled!(target: LeaseNews::LOG_TARGET, tracing::Level::DEBUG)
+            && let Some(news) = LeaseNews::of(name, takes, &reply)
+        {
+            tracing::debug!(target: LeaseNews::LOG_TARGET, "{}", serde_json::json!(news));
+        }
+        Ok(reply)
     }
 
     fn edit_by(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError> {

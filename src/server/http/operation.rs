@@ -403,6 +403,8 @@ impl ParsedRequest {
             );
             return Err(Problem::new(Kind::BadParameter, detail));
         }
+        // The metrics count a request only at its end. `folkmoot chaos` must know earlier that its command has come.
+        tracing::debug!(target: "folkmoot::waits", wait_ms, "a request may wait");
         let pools = &self.api.pools;
         self.turn.enter(if wait_ms == 0 { &pools.others } else { &pools.long_polls }).await?;
         Ok(Duration::from_millis(wait_ms))

@@ -84,7 +84,7 @@ async fn a_run_that_tests_nothing_fails() {
     ended.failed(9);
     assert_failures(&report, &["cannot run `./missing`", "ended before the first fault"]);
     let invariant = r#"invariant = [{ name = "small", each = "jobs", check = "doc.cpus < 8" }]"#;
-    let (_, report, _) = chaos(&format!("{invariant}{SPLIT}"), &[], "sleep 600").await;
+    let (_, report, _) = chaos(&format!("{invariant}{SPLIT}"), &[], r#""$F" ls jobs; sleep 600"#).await;
     assert_failures(&report, &["no node accepted a write during a fault", "nothing to check"]);
 }
 
@@ -125,13 +125,14 @@ async fn a_command_that_crashes_or_hangs_fails() {
 async fn no_process_is_left_after_ctrl_c_or_kill_9() {
     const PAUSE: &str = r#"fault = [{ at = "1s", kind = "pause", node = "node-2", heal = "600s" }]"#;
     // The grandchild leaves the process group, and ignores SIGTERM.
-    const SCRIPT: &str = r#"setsid sh -c 'trap "" TERM; echo ready; sleep 600' & wait"#;
+    const SCRIPT: &str = r#""$F" ls a; setsid sh -c 'trap "" TERM; echo ready; sleep 600' & wait"#;
     let _room = Cluster::busy().await;
     for signal in [Signal::INT, Signal::KILL] {
         let dir = tempfile::tempdir().unwrap();
         let (file, log) = (dir.path().join("x.toml"), dir.path().join("log"));
         fs::write(&file, format!("version = 1\nname = \"x\"\n{PAUSE}")).unwrap();
         let mut lab = program();
+        lab.env("F", program().get_program());
         lab.arg("chaos").arg(&file).args(["--", "sh", "-c", SCRIPT]).env("TMPDIR", dir.path()).stdin(Stdio::null());
         let mut lab = Reaped(lab.stderr(fs::File::create(&log).unwrap()).spawn().unwrap());
         until("the pause", LIMIT, async || {
@@ -148,7 +149,31 @@ async fn no_process_is_left_after_ctrl_c_or_kill_9() {
             left.is_empty().then_some(()).ok_or(left.join("\n"))
         })
         .await;
+        let left = || fs::read_dir(dir.path()).unwrap().flatten().filter(|entry| entry.path().is_dir()).count();
+        assert_eq!(left(), usize::from(signal == Signal::KILL));
+        if signal == Signal::KILL {
+            let words = ["chaos", file.to_str().unwrap(), "--", "true"];
+            run_with_input(&words, &[("TMPDIR", dir.path().to_str().unwrap())], "", LIMIT).await.failed(9);
+            assert_eq!(left(), 0, "the next run removes the directory");
+        }
     }
+}
+
+#[tokio::test]
+#[ignore = "slow: runs two scenarios in real time"]
+async fn a_slow_leader_fails_only_if_it_works_after_its_lease() {
+    let scenario = include_str!("../../../simulations/builtin/leader.toml").split_once("[cluster]").unwrap().1;
+    let scenario = format!("[cluster]{scenario}");
+    let work = r#"while sleep 0.3; do "$F" put "bills/$FOLKMOOT_NODE" {\"n\":1} 2> /dev/null; done"#;
+    let faulty = format!(
+        r#"sleep 4; until token=$("$F" lock acquire cron --lease 4s --wait 20s); do sleep 1; done
+        while sleep 1; do "$F" lock renew cron --token $token; done > /dev/null 2>&1 & {work}"#
+    );
+    let fixed = format!(r#"while true; do "$F" lock run cron --lease 4s --wait 1h -- sh -c '{work}'; done"#);
+    let (faulty, fixed) = (chaos(&scenario, &[], &faulty).await.1, chaos(&scenario, &[], &fixed).await.1);
+    assert_failures(&faulty, &["after its lease of `cron`"]);
+    assert!(faulty["story"]["leases"][0].as_str().unwrap().contains("expired at"), "{faulty}");
+    assert_failures(&fixed, &[]);
 }
 
 /// The command line of each process that has this variable.

@@ -3,7 +3,9 @@
 import { useLayoutEffect, useRef } from 'hooks.js';
 import { signal } from 'signals.js';
 import { html } from 'view.js';
-import { endUs, entries, faults, firstAt, indexOf, lab, messages, nameOf, nodes, story, storyWrites } from './run.js';
+import {
+  endUs, entries, faults, firstAt, indexOf, lab, messages, nameOf, nodes, PROTOCOL, showsProtocol, story, storyWrites,
+} from './run.js';
 import { FIXED, MARKS, MESSAGES, penOf } from './symbols.js';
 
 const [LABEL, TOP, LANE] = [nodes < 100 ? 64 : 80, 26, 62];
@@ -15,6 +17,8 @@ const FLIGHT_US_MAX = 5e6;
 const WRITES = story?.collided ? 'collided' : 'related';
 const marks = entries.filter(({ what }) => MARKS[what]);
 const hidden = signal(Object.fromEntries(Object.entries(MESSAGES).map(([kind, { isHidden }]) => [kind, isHidden])));
+const isOffered = (name) => showsProtocol.value || !(name in MESSAGES || name === 'unfinished' || PROTOCOL.has(name));
+const isShown = (name) => isOffered(name) && !hidden.value[name];
 /** Changes when the size or the colours of the page change. */
 const look = signal(0);
 addEventListener('resize', () => look.value++);
@@ -23,12 +27,13 @@ matchMedia('(prefers-color-scheme: dark)').addEventListener('change', () => look
 /** The visible time is `from` to `from + span`. All values are in µs. */
 export const view = signal(firstView());
 
-/** A failed run opens at the first write of its story. The view reaches to the failure. */
+/** A failed run opens at the first write of its story. The view reaches from its cause to the failure. */
 function firstView() {
   if (!story?.at_us) return { from: 0, span: lab ? endUs * 1.02 : Math.min(endUs, 4e6), cursor: 0 };
   const cursor = storyWrites[0]?.at_us ?? story.at_us;
   const margin = Math.max(7e5, (story.at_us - cursor) / 4);
-  const from = Math.max(0, cursor - margin);
+  const expiry = story.cause && entries.findLast(({ what, at_us }) => what === 'expiry' && at_us < cursor);
+  const from = Math.max(0, (expiry?.at_us ?? cursor) - margin);
   return { from, span: story.at_us + margin / 2 - from, cursor };
 }
 
@@ -46,7 +51,7 @@ export function zoom(factor, around = view.value.cursor) {
 
 export function Lanes() {
   const [canvas, drag] = [useRef(), useRef()];
-  useLayoutEffect(() => draw(canvas.current), [view.value, hidden.value, look.value]);
+  useLayoutEffect(() => draw(canvas.current), [view.value, hidden.value, showsProtocol.value, look.value]);
   const usOf = (pixels) => (pixels / (canvas.current.clientWidth - LABEL)) * view.value.span;
   const timeAt = (event) => view.value.from + usOf(event.offsetX - LABEL);
   const moveTo = (from) => (view.value = { ...view.value, from: Math.min(endUs, Math.max(0, from)) });
@@ -83,9 +88,14 @@ const OCCURRING = new Set([
 
 /** Explains the symbols that occur in this run. */
 export function Legend() {
-  const symbols = Object.entries({ ...MESSAGES, ...MARKS, ...FIXED }).filter(([name]) => OCCURRING.has(name));
+  const symbols = Object.entries({ ...MESSAGES, ...MARKS, ...FIXED })
+    .filter(([name]) => OCCURRING.has(name) && isOffered(name));
   const toggle = (name) => (hidden.value = { ...hidden.value, [name]: !hidden.value[name] });
-  return html`<ul class="legend" aria-label="Legend">
+  return html`${messages.length > 0 && html`<p><label>
+    <input type="checkbox" checked=${showsProtocol.value}
+      onChange=${() => (showsProtocol.value = !showsProtocol.value)} />
+    ${' Show the messages between the nodes'}
+  </label></p>`}<ul class="legend" aria-label="Legend">
     ${symbols.map(([name, symbol]) => html`<li><label>
       <input type="checkbox" checked=${!hidden.value[name]} onChange=${() => toggle(name)}
         style=${{ visibility: FIXED[name] && 'hidden' }} disabled=${name in FIXED} />
@@ -113,10 +123,10 @@ function draw(canvas) {
   pen.clip();
   for (const fault of faults) drawFault(pen, fault, Math.max(LABEL, x(fault.at_us)), x(fault.until_us ?? endUs));
   for (const message of between(messages, from - FLIGHT_US_MAX, from + span)) {
-    if (!hidden.value[message.kind] && (message.until_us ?? message.at_us) >= from) drawMessage(pen, message, x);
+    if (isShown(message.kind) && (message.until_us ?? message.at_us) >= from) drawMessage(pen, message, x);
   }
   for (const { what, at_us, node } of between(marks, from, from + span)) {
-    if (!hidden.value[what]) pen.mark(MARKS[what], x(at_us), y(node) + MARKS[what].offset);
+    if (isShown(what)) pen.mark(MARKS[what], x(at_us), y(node) + MARKS[what].offset);
   }
   pen.lineWidth = 2;
   pen.use(FIXED.cursor.colour);

@@ -9,7 +9,7 @@ import {
 } from './run.js';
 
 const LINES_MAX = 30;
-const TROUBLE = ['finding', 'alert', 'fault', 'failed'];
+const TROUBLE = ['finding', 'alert', 'fault', 'failed', 'expiry'];
 const TITLE = `${run.scenario}, seed ${seed}${lab ? ', on real processes' : ''}`;
 
 function Report() {
@@ -21,7 +21,7 @@ function Report() {
     ${story && html`<${Story} />`}
     <${Card} title="Timeline">
       ${lab && html`<p class="muted">
-        The lanes show the faults, and the answers to clients. A run of real processes records no messages.
+        The lanes show the faults, the leases, and the answers to clients. A run of real processes records no messages.
       </p>`}
       <${Lanes} /><${Cursor} />
       <p class="muted">
@@ -64,6 +64,9 @@ function Story() {
     <${Card} title=${collided ? 'The writes that collided' : late ? 'The writes that were late' : 'The last writes'}>
       ${list(storyWrites, 'The failure names no write.', view.value.cursor)}${more(story.more_writes)}
       ${collided && !separated && html`<p>No fault separated them: a write takes time to reach the other nodes.</p>`}
+      ${story.leases.length > 0 && html`<h3>The leases</h3>`}
+      ${story.leases.map((text) => html`<p>${text}</p>`)}${more(story.more_leases)}
+      ${story.cause && html`<h3>The likely cause</h3><p>${story.cause}</p>`}
       ${story.faults.length > 0 && html`<h3>${separated ? 'What separated them' : 'The faults until then'}</h3>`}
       ${story.faults.map((text) => html`<p>${text}</p>`)}${more(story.more_faults)}
     <//>
@@ -116,8 +119,8 @@ function Checks() {
 
 function NearCursor() {
   const { cursor } = view.value;
-  const at = firstAt(steps, cursor);
-  const near = steps.slice(Math.max(0, at - 6), at + 14);
+  const at = firstAt(steps(), cursor);
+  const near = steps().slice(Math.max(0, at - 6), at + 14);
   return html`<${Card} title="Steps near the cursor">${list(near, 'This run has no steps.', cursor)}<//>`;
 }
 
@@ -128,7 +131,7 @@ function Trouble() {
     return html`<${Card} title="Alerts">${list(alerts.slice(0, LINES_MAX), 'No node raised an alert.')}<//>`;
   }
   const matters = ({ node, peer, what }) => [node, peer].includes(story.node) || ['fault', 'healed'].includes(what);
-  const before = steps.slice(0, firstAt(steps, story.at_us + 1)).filter(matters).slice(-LINES_MAX);
+  const before = steps().slice(0, firstAt(steps(), story.at_us + 1)).filter(matters).slice(-LINES_MAX);
   return html`<${Card} title="Before the failed check">${list(before, 'No step came before it.')}<//>`;
 }
 
@@ -145,8 +148,8 @@ function list(some, none, cursor) {
 
 const goTo = (step) => step && go(step.at_us);
 const KEYS = {
-  ArrowRight: () => goTo(steps[firstAt(steps, view.value.cursor + 1)]),
-  ArrowLeft: () => goTo(steps[firstAt(steps, view.value.cursor) - 1]),
+  ArrowRight: () => goTo(steps()[firstAt(steps(), view.value.cursor + 1)]),
+  ArrowLeft: () => goTo(steps()[firstAt(steps(), view.value.cursor) - 1]),
   '+': () => zoom(0.7),
   '=': () => zoom(0.7),
   '-': () => zoom(1.4),

@@ -1,5 +1,7 @@
 // Reads the data of the run, and finds its messages and faults.
 
+import { signal } from 'signals.js';
+
 const data = document.getElementById('data').textContent;
 export const run = JSON.parse(data);
 /** The seed as text. JavaScript would round a seed above 2^53, and the reader could not repeat the run. */
@@ -20,8 +22,13 @@ export const nodes = entries.reduce((count, { node, peer }) => Math.max(count, n
 export const messages = findMessages();
 /** The entries of the faults. A fault that has ended has `until_us`. */
 export const faults = findFaults();
-/** The entries without the periodic messages. */
-export const steps = entries.filter(({ text }) => !/^(heartbeat|report)/.test(text));
+/** What the nodes do among themselves would bury the steps of the user's program. So it appears only on request. */
+export const showsProtocol = signal(false);
+export const PROTOCOL = new Set(['send', 'arrive', 'lost', 'link', 'disk']);
+const allSteps = entries.filter(({ text }) => !/^(heartbeat|report)/.test(text));
+const ownSteps = allSteps.filter(({ what }) => !PROTOCOL.has(what));
+/** The entries that the lists show. They never have the periodic messages. */
+export const steps = () => (showsProtocol.value ? allSteps : ownSteps);
 
 export const ms = (us) => `${(us / 1e3).toFixed(us < 1e4 ? 2 : 0)} ms`;
 
