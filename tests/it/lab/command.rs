@@ -61,8 +61,8 @@ async fn a_conflict_and_a_broken_rule_fail_with_their_story() {
     let scenario = r#"expect = [{ oracle = "no-conflicts" }, { oracle = "converged", within = "1ms", after = "heal" }]
         collections.seats.fields.holder = { type = "contested", resolver = "manual" }
         collections.claims.rules = [{ name = "one claim for each seat", exclusive = "seat" }]"#;
-    let script = r#"for n in $(seq 15); do sleep 0.2; "$F" put seats/$n "{\"holder\":\"$FOLKMOOT_NODE\"}"; done
-        "$F" put "claims/$FOLKMOOT_NODE" '{"seat":"a"}'"#;
+    let script = r#"for n in $(seq 15); do sleep 0.2; "$F" put seats/$n "{\"holder\":\"$FOLKMOOT_NODE\"}"
+        [ $n != 10 ] || "$F" put "claims/$FOLKMOOT_NODE" '{"seat":"a"}'; done"#;
     let (ended, report, junit) = chaos(&format!("{scenario}{SPLIT}"), &[], script).await;
     ended.failed(9);
     assert_failures(
