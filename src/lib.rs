@@ -175,6 +175,8 @@ pub mod watch {
 pub mod schemas {
     pub use folkmoot_base::resolver::{Criterion, Settings};
     #[cfg(feature = "node")]
+    pub use folkmoot_contract::SchemaEffect;
+    #[cfg(feature = "node")]
     pub use folkmoot_core::crdt::{FieldKind, Overflow};
     #[cfg(feature = "node")]
     pub use folkmoot_core::document::rule::{Class, Over, Rule};

@@ -41,12 +41,15 @@ pub enum PolicyCommand {
     Ls,
     /// Show a policy
     Show(PolicyName),
-    /// Create or replace a policy, on all nodes
+    /// Create or replace a policy, on all nodes. It is refused if it would change many current conflicts
     Put {
         #[command(flatten)]
         policy: PolicyName,
         /// The policy, as TOML
         file: PathBuf,
+        /// Put it even if many conflicts would show another value, begin to wait, or be escalated
+        #[arg(long)]
+        force: bool,
     },
     /// Remove a policy, on all nodes
     Rm(PolicyName),
@@ -87,9 +90,12 @@ pub async fn policy(RemoteArgs { api, command }: RemoteArgs<PolicyCommand>, outp
                 .rows(table, &items, |it| [it.name.clone(), it.version.clone(), it.definition.rules.len().to_string()])
         }
         PolicyCommand::Show(PolicyName { name }) => output.pretty(&api.client()?.policies().get(name.id()).await?),
-        PolicyCommand::Put { policy: PolicyName { name }, file } => {
+        PolicyCommand::Put { policy: PolicyName { name }, file, force } => {
             let (client, policy) = (api.client()?, read(&file)?);
-            let receipt = client.policies().set(name.id(), &policy).await?;
+            let receipt = match force {
+                true => client.policies().force(name.id(), &policy).await?,
+                false => client.policies().set(name.id(), &policy).await?,
+            };
             let rules = many(policy.rules.len() as u64, "rule");
             output.either(&receipt, || format!("policy {} is active: {rules}", name.id()))
         }

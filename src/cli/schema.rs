@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use folkmoot_client::{Client, WriteOptions};
-use folkmoot_contract::{CollectionSchema, Document};
+use folkmoot_contract::{CollectionSchema, Document, SchemaEffect};
 use folkmoot_core::document::{Address, Schema, builtin};
 use folkmoot_core::engine::schemas::COLLECTION;
 use folkmoot_core::query;
@@ -46,11 +46,18 @@ pub enum SchemaCommand {
     Ls,
     /// Print a schema as TOML, in the form that `put` accepts
     Show(CollectionArg),
-    /// Create or replace a schema, on all nodes. Existing values stay. An incompatible change is refused
-    Put(SchemaFile),
+    /// Create or replace a schema, on all nodes. It is refused if it is incompatible, would delete documents, or if
+    /// many documents would break its rules
+    Put {
+        #[command(flatten)]
+        schema: SchemaFile,
+        /// Put it even if it deletes documents, or if many documents break its rules
+        #[arg(long)]
+        force: bool,
+    },
     /// Remove a schema, on all nodes. The documents stay
     Rm(CollectionArg),
-    /// Check a schema, and list the existing documents that do not fit it. Changes nothing
+    /// Check a schema, list the existing documents that do not fit it, and count those that it would delete. Changes nothing
     Check {
         #[command(flatten)]
         schema: SchemaFile,
@@ -86,9 +93,12 @@ pub async fn schema(RemoteArgs { api, command }: RemoteArgs<SchemaCommand>, outp
         SchemaCommand::Show(CollectionArg { collection }) => {
             show(api.client()?.schemas().get(&collection).await?, output)
         }
-        SchemaCommand::Put(file) => {
-            let definition = file.read()?.to_json();
-            let receipt = api.client()?.schemas().set(&file.collection, &definition).await?;
+        SchemaCommand::Put { schema: file, force } => {
+            let (definition, client) = (file.read()?.to_json(), api.client()?);
+            let receipt = match force {
+                true => client.schemas().force(&file.collection, &definition).await?,
+                false => client.schemas().set(&file.collection, &definition).await?,
+            };
             output.either(&receipt, || format!("the schema of {} is active: {}", file.collection, summary(&definition)))
         }
         SchemaCommand::Rm(CollectionArg { collection }) => {
@@ -143,34 +153,47 @@ fn show(
     }
 }
 
-async fn check_change(client: &Client, collection: &str, schema: &Schema, output: Output) -> Result<(), Error> {
+/// Compares a schema with the active one, and asks the node what it would do. Only an admin may do that.
+async fn check_change(
+    client: &Client,
+    collection: &str,
+    schema: &Schema,
+    output: Output,
+) -> Result<SchemaEffect, Error> {
     let active = match client.schemas().get(collection).await {
         Err(error) if error.status() == Some(403) => {
-            output.say("not compared with the active schema: only an admin can read it".to_owned());
-            return Ok(());
+            output.say(
+                "only an admin can compare it with the active schema, and check deletions and rules across documents",
+            );
+            return Ok(SchemaEffect::default());
         }
         active => Schema::from_json(&active?.definition.to_string()),
     };
     let active = active.map_err(|error| {
         Error::Failed(format!("cannot read the active schema ({}): use the version of the node", error.cause))
     })?;
-    builtin::check_change(collection, &active, schema).map_err(|error| Error::Failed(error.to_string()))
+    builtin::check_change(collection, &active, schema).map_err(|error| Error::Failed(error.to_string()))?;
+    let spanning = schema.rules.iter().filter(|rule| rule.over.is_some() || rule.exclusive.is_some());
+    for rule in spanning.filter(|rule| active.rules.contains(rule)) {
+        let advice = "`folkmoot conflicts ls` lists the documents that break it";
+        output.say(format!("the rule `{}` spans documents, and is active already: {advice}", word(&rule.name)));
+    }
+    match client.schemas().effect(collection, &schema.to_json()).await {
+        Err(error) if error.status() == Some(404) => {
+            output.say("this node is too old to check deletions and rules across documents: upgrade it");
+            Ok(SchemaEffect::default())
+        }
+        effect => Ok(effect?),
+    }
 }
 
 /// Reads the collection page by page, so that the node does no more work at once than for `ls`.
 async fn check_documents(client: &Client, collection: &str, schema: Schema, output: Output) -> Result<(), Error> {
-    check_change(client, collection, &schema, output).await?;
+    let effect = check_change(client, collection, &schema, output).await?;
     let mut unused: Vec<_> = schema.index.iter().map(|name| query::Path::dotted(name)).collect();
     // The documents do not show a new name or a new default yet.
     let is_new = |name: &str| schema.default_of(name).is_some() || schema.names(name).nth(1).is_some();
     unused.retain(|path| !path.field().is_some_and(is_new));
-    for rule in schema.rules.iter().filter(|rule| rule.over.is_some() || rule.exclusive.is_some()) {
-        output.say(format!(
-            "the rule `{}` spans documents, and is not checked here. After `folkmoot schema put`, `folkmoot conflicts \
-             ls` lists the documents that break it",
-            word(&rule.name)
-        ));
-    }
     let (trial, mut all, mut misfitting) = (Trial::new(collection, schema), 0_u64, 0_u64);
     let mut check = |document: Document| {
         let name = format!("{collection}/{}", document.id);
@@ -189,7 +212,17 @@ async fn check_documents(client: &Client, collection: &str, schema: Schema, outp
     for path in unused.iter().filter(|_| all > 0) {
         output.say(format!("no document has the indexed field `{path}`. Check its name"));
     }
+    if effect.needs_force {
+        return Err(Error::Failed(format!(
+            "{}. `folkmoot schema put` needs `--force` for this",
+            effect.findings.join(". ")
+        )));
+    }
+    if misfitting == 0 && effect.broken > 0 {
+        return Err(Error::Failed(format!("{}. You can still put the schema", effect.findings.join(". "))));
+    }
     if misfitting > 0 {
+        effect.findings.iter().for_each(|finding| output.say(word(finding)));
         let advice = "You can still put the schema. A value that does not fit stays until you write the whole field";
         return Err(Error::Failed(format!("documents that do not fit: {misfitting} of {all}. {advice}")));
     }
@@ -204,7 +237,9 @@ fn summary(definition: &Value) -> String {
     if let Some(indexed) = definition["index"].as_array() {
         parts.extend(indexed.iter().filter_map(Value::as_str).map(|field| format!("index on {}", word(field))));
     }
-    parts.extend((definition["ttl_delete"] == true).then(|| "ttl_delete".to_owned()));
+    let times_ms = definition["fields"].as_object().into_iter().flatten().filter_map(|(_, it)| it["ttl_ms"].as_i64());
+    let longest = times_ms.max().filter(|_| definition["ttl_delete"] == true).map(jiff::SignedDuration::from_millis);
+    parts.extend(longest.map(|time| format!("ttl_delete after {time:#}")));
     parts.extend(definition["embed"].as_str().map(|field| format!("vectors of {}", word(field))));
     // "0 fields" would sound as if the built-in fields were gone.
     parts[usize::from(fields == 0 && parts.len() > 1)..].join(", ")

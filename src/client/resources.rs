@@ -335,6 +335,12 @@ resources! {
         get[collection] -> CollectionSchema = GET "/v1/schemas/{collection}";
         /// Declares the schema of a collection.
         set[collection](definition: &serde_json::Value) -> Receipt = PUT "/v1/schemas/{collection}" definition;
+        /// Declares a schema even if it deletes documents, or if many documents break its rules.
+        force[collection](definition: &serde_json::Value) -> Receipt
+            = PUT "/v1/schemas/{collection}?force=true" definition;
+        /// Tells what a schema would do to the documents that exist.
+        effect[collection](definition: &serde_json::Value) -> SchemaEffect
+            = POST "/v1/schemas/{collection}/check" definition;
     }
 
     /// The active policies.
@@ -345,6 +351,8 @@ resources! {
         get[name] -> NamedPolicy = GET "/v1/policies/{name}";
         /// Creates or replaces a policy.
         set[name](definition: &Policy) -> Receipt = PUT "/v1/policies/{name}" definition;
+        /// Creates or replaces a policy even if it changes many current conflicts.
+        force[name](definition: &Policy) -> Receipt = PUT "/v1/policies/{name}?force=true" definition;
     }
 
     /// The network partitions that have ended.

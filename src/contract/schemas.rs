@@ -57,3 +57,16 @@ pub struct CollectionSchemas {
     /// The session token after this request, as in the header `Folkmoot-Clock`.
     pub clock: String,
 }
+
+/// What a schema would do to the documents that exist.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct SchemaEffect {
+    /// The number of documents that it would delete at once.
+    pub deleted: u64,
+    /// The number of documents that would begin to break a rule.
+    pub broken: u64,
+    /// The effects as readable text, with examples.
+    pub findings: Vec<String>,
+    /// True if the schema is refused without `force`.
+    pub needs_force: bool,
+}

@@ -192,6 +192,15 @@ impl Node {
         self.data().write(writes, durability).await
     }
 
+    /// Like [`Node::write`], but accepts a schema or a policy that deletes documents, or affects many of them.
+    pub async fn write_forced(
+        &self,
+        writes: Vec<DocumentWrite>,
+        durability: Durability,
+    ) -> Result<Receipt, WriteError> {
+        self.data().write_forced(writes, durability).await
+    }
+
     /// Like [`Node::write`], but you can safely repeat the call with the same key and the same writes. A repeat changes
     /// nothing. It waits until the first write has reached `durability`, and returns its receipt.
     ///

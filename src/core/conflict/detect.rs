@@ -26,6 +26,7 @@ use super::detector::{ConflictDetector, Settlement, of_document};
 use super::knowledge;
 use super::variables::Spent;
 use crate::crdt::FieldKind;
+use crate::document::address::collection_of;
 use crate::document::leftovers::LostEdits;
 use crate::document::rule::{self, Severity};
 use crate::document::{DocumentView, Sibling, path};
@@ -147,6 +148,16 @@ fn of_rule(rule: &rule::Rule, document: &str, cause: String) -> Conflict {
         score: 4,
         cause: Some(cause),
         ..Conflict::new(conflict_id(&[document, "rule", &rule.name], &[]), document, class)
+    }
+}
+
+/// The conflict that stands for the further documents that break a rule. `first` is the first listed document.
+pub(crate) fn of_unlisted(rule: &rule::Rule, first: &str, further: usize) -> Conflict {
+    let cause =
+        format!("{further} more documents break this rule, and are not listed. Check whether the rule is right");
+    Conflict {
+        id: conflict_id(&[collection_of(first), "rule", &rule.name, "more"], &[]),
+        ..of_rule(rule, first, cause)
     }
 }
 

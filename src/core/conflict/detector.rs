@@ -19,6 +19,9 @@ use crate::crdt::{FieldKind, Resolver};
 use crate::document::rule::{Class, Rule};
 use crate::document::{DocumentView, Schema, Sibling, path};
 
+/// The maximum number of errors that a conflict shows.
+const FAILURES_MAX: usize = 4;
+
 /// Resolves contested registers and checks the rules of one collection.
 #[derive(Debug, Default)]
 pub struct ConflictDetector {
@@ -62,7 +65,7 @@ pub struct Settlement {
     pub verdict: Verdict,
     /// The policy rule that chose the resolver, as `policy@version/rule`. `None` if the schema chose it.
     pub policy: Option<String>,
-    /// The errors from evaluating policy conditions and from trying other resolvers.
+    /// The first errors from evaluating policy conditions and from trying other resolvers.
     pub failed: Vec<String>,
     /// True if a policy condition or a resolver failed, and gave the unknown base as its reason.
     pub lacks_base: bool,
@@ -233,6 +236,9 @@ impl ConflictDetector {
                 failed.iter().chain(if let Verdict::Unable(cause) = &verdict { Some(cause) } else { None });
             let lacks_base =
                 case.base().is_err_and(|why| why.is_unknown() && causes.any(|it| it.contains(&why.to_string())));
+            // Hundreds of conditions can fail for each conflict. Only those errors stay that the conflict shows.
+            failed.truncate(if lacks_base { FAILURES_MAX } else { 1 });
+            failed.shrink_to_fit();
             Settlement {
                 field: field.to_owned(),
                 resolver,

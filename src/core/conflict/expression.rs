@@ -42,6 +42,11 @@ const STACK_BYTES_PER_LEVEL: usize = 64 << 10;
 /// The maximum memory use of an evaluation, in bytes.
 const BYTES_MAX: u64 = 64 << 20;
 
+/// To prepare an evaluation and to describe its failure takes about 3 µs.
+const OVERHEAD_STEPS: u64 = 16;
+/// The estimate of the cost visits the whole expression.
+const TEXT_BYTES_PER_STEP: u64 = 8;
+
 /// Returns the first undefined function that the expression calls. The interpreter would notice it only when the call
 /// runs. So this check calls each function without arguments, in three ways: as a function, as a method, and
 /// as a method of `optional`.
@@ -174,6 +179,7 @@ impl Expression {
     /// Subtracts the worst-case steps of this evaluation from the budget. An evaluation cannot be stopped once
     /// it has started, and anybody can write documents. So an evaluation that may cost too much does not start.
     fn afford(&self, variables: &Variables<'_>) -> Result<(), String> {
+        variables.spent.add_overhead(OVERHEAD_STEPS + self.text.len() as u64 / TEXT_BYTES_PER_STEP);
         let Cost { ns, bytes } = cost::of(&self.tree, variables);
         if bytes > BYTES_MAX {
             let message = "could create values of more than 64 MiB: shorten the lists and texts that it reads";

@@ -55,16 +55,7 @@ pub struct Choice<'a> {
 }
 
 impl Policies {
-    /// Returns a copy with one more policy, which comes before the others.
-    pub fn with_first(&self, policy: Policy) -> Self {
-        let mut all = Self { members: self.members, ..Self::default() };
-        self.iter().for_each(|(name, _, policy)| all.put(name, policy.clone()));
-        // The empty name sorts first, and no document can have it.
-        all.put("", policy);
-        all
-    }
-
-    /// Adds or replaces a policy.
+    /// Adds or replaces a policy. A preview uses the empty name, which sorts first and which no document can have.
     pub fn put(&mut self, name: &str, policy: Policy) {
         let bytes = json!(policy).to_string();
         let version = blake3::hash(bytes.as_bytes()).to_hex()[..12].to_owned();

@@ -15,7 +15,8 @@ use super::variables::{Spent, Variables};
 use super::{choosing, extreme, knowledge, merging};
 use crate::crdt::Resolver;
 use crate::crdt::extreme::End;
-use crate::document::settings::Settings;
+use crate::document::patch::text_bytes;
+use crate::document::settings::{EXPRESSION_BYTES_MAX, Settings};
 
 /// The variables that an `expr` can use.
 pub const VALUE_SEES: &[&str] = &["siblings", "base", "doc", "id", "field"];
@@ -170,9 +171,19 @@ fn by_expression(case: &Case<'_>, expression: &Expression) -> Verdict {
         .with("id", case.document)
         .with("field", case.field);
     match case.check_base_for(expression).and_then(|()| expression.evaluate(&variables)) {
+        Ok(value) if is_inflated(&value, case) => Verdict::Unable(
+            "the expression gives a value that is far larger than the document: let it choose or combine the values"
+                .to_owned(),
+        ),
         Ok(value) => Verdict::Settled(value),
         Err(cause) => Verdict::Unable(cause),
     }
+}
+
+/// Each node keeps the result for each conflict, and two loops of a short expression can make megabytes.
+fn is_inflated(value: &Json, case: &Case<'_>) -> bool {
+    let inputs = || case.values().chain(case.base().ok()).chain(case.fields.values()).map(text_bytes).sum::<usize>();
+    text_bytes(value).checked_sub(EXPRESSION_BYTES_MAX).is_some_and(|bytes| bytes > 2 * inputs())
 }
 
 fn by_custom(case: &Case<'_>, name: &str) -> Verdict {

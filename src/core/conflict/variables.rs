@@ -71,13 +71,15 @@ const TEXT_BYTES_PER_NS: u64 = 4;
 /// The maximum number of steps for all expressions about one document. These steps take about 50 ms.
 pub const STEPS_MAX: u64 = 1 << 18;
 /// Duration of one step in ns.
-pub(super) const STEP_NS: u64 = 200;
+pub(crate) const STEP_NS: u64 = 200;
 
 /// Counts the steps of expressions, before they run. All expressions about one document share one counter.
 #[derive(Debug)]
 pub struct Spent {
     steps: AtomicU64,
     most: u64,
+    /// The steps that prepare and end evaluations, also refused ones. They do not count against the budget.
+    overhead: AtomicU64,
 }
 
 impl Default for Spent {
@@ -89,12 +91,21 @@ impl Default for Spent {
 impl Spent {
     /// A budget of `most` steps.
     pub fn of(most: u64) -> Self {
-        Self { steps: AtomicU64::new(0), most }
+        Self { steps: AtomicU64::new(0), most, overhead: AtomicU64::new(0) }
     }
 
     /// The evaluation steps that were used so far.
     pub fn steps(&self) -> u64 {
         self.steps.load(Ordering::Relaxed)
+    }
+
+    /// The whole cost so far, in steps.
+    pub fn work(&self) -> u64 {
+        self.steps() + self.overhead.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn add_overhead(&self, steps: u64) {
+        self.overhead.fetch_add(steps, Ordering::Relaxed);
     }
 
     /// Takes steps from the budget. If the budget is too small, the error contains the number of remaining steps.

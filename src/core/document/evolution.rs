@@ -135,7 +135,7 @@ impl Schema {
     }
 
     /// True if both schemas have the same former names and defaults.
-    pub(crate) fn has_shape_of(&self, other: &Self) -> bool {
+    pub fn has_shape_of(&self, other: &Self) -> bool {
         self.renamed_from == other.renamed_from && self.defaults == other.defaults
     }
 

@@ -5,8 +5,11 @@
 //!
 //! A start, a new schema or a large catch-up affects too many documents for one step. These documents are indexed in
 //! portions, between other inputs. In the meantime the indexes of the collection are *behind*, and no search uses them.
+//!
+//! Indexes can be larger than their documents. If they outgrow the node's memory while they are built, the node gives
+//! them up, and searches read the documents. It tries again after a change of the schema, or a start.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -27,6 +30,10 @@ const BYTES_PER_COST: usize = 32;
 const GROUP_BYTES_MAX: usize = 16 << 10;
 /// The maximum number of keys to set in one batch. The memory for one batch fits into the CPU's fastest cache.
 const STAGED_MAX: usize = 128;
+/// The manual plans a memory budget of this size, plus four thirds of the state. Indexes can have the rest.
+const NODE_BYTES: usize = 128 << 20;
+/// Indexes can always have this fraction of the memory budget.
+const BUDGET_PER_INDEXES: usize = 8;
 
 /// One index of a collection.
 #[derive(Debug)]
@@ -50,6 +57,8 @@ pub struct Indexes {
     /// True if a table is new. A small collection then gets its indexes in the same step.
     has_new: bool,
     dropped: Vec<Dropped>,
+    /// The collections whose indexes did not fit into the memory.
+    given_up: BTreeSet<Box<str>>,
     /// Counts the steps that changed an index.
     version: u64,
 }
@@ -134,6 +143,18 @@ impl Indexes {
         }
     }
 
+    /// The approximate memory of all indexes, and the size up to which they are built.
+    pub fn bytes(&self, config: &Config, state: &State) -> (usize, usize) {
+        let used = self.tables.values().flat_map(|table| &table.indexes).map(|field| field.index.bytes()).sum();
+        let budget = config.limits.memory_bytes;
+        (used, budget.saturating_sub(NODE_BYTES + state.bytes() / 3 * 4).max(budget / BUDGET_PER_INDEXES))
+    }
+
+    /// The collections whose indexes did not fit into the memory.
+    pub fn given_up(&self) -> impl Iterator<Item = &str> {
+        self.given_up.iter().map(|collection| &**collection)
+    }
+
     /// Changes whenever an index may have changed.
     pub fn version(&self) -> u64 {
         self.version
@@ -167,6 +188,7 @@ impl Indexes {
             // A new table reads all its documents anyway.
             cx.state.read_changes(&mut self.position);
         }
+        self.given_up.remove(collection);
         let Table { indexes: mut old, pending, .. } = self.tables.remove(collection).unwrap_or_default();
         let keep_or_create = |path: Path| match old.iter().position(|index| index.path == path) {
             Some(at) => old.swap_remove(at),
@@ -239,11 +261,26 @@ impl Indexes {
         if self.dropped.last_mut().is_some_and(|dropped| dropped.0.nth(left).is_none()) {
             self.dropped.pop();
         }
-        for table in self.tables.values_mut().filter(|table| table.has_work()) {
+        let mut unfinished = None;
+        for (collection, table) in self.tables.iter_mut().filter(|(_, table)| table.has_work()) {
             self.version += 1;
             index_pending(table, &mut left, cx);
             build(table, &mut left, cx);
             table.set_staged();
+            unfinished = unfinished.or(table.built_to.is_some().then_some(collection));
+        }
+        if let Some(collection) = unfinished.cloned() {
+            self.give_up_if_too_large(collection, cx);
+        }
+    }
+
+    fn give_up_if_too_large(&mut self, collection: Box<str>, cx: &Context<'_>) {
+        let (used, max) = self.bytes(cx.config, cx.state);
+        if used > max {
+            let indexes = self.tables.remove(&collection).unwrap_or_default().indexes;
+            self.dropped.extend(indexes.into_iter().map(|old| Dropped(Box::new(old.index.dismantle()))));
+            self.given_up.insert(collection);
+            self.touched.retain(|_| !self.tables.is_empty());
         }
     }
 }

@@ -67,6 +67,8 @@ pub struct Limits {
     /// The maximum number of bytes that a session buffers before it merges them into the state. If a peer sends more,
     /// its link is closed. A new member buffers the whole state, so a node sets this limit to its memory budget.
     pub staged_bytes: usize,
+    /// The memory budget of the node. Indexes that do not fit into it are not built.
+    pub memory_bytes: usize,
     /// The maximum number of catch-up sessions that a node serves at once. The snapshot of a session keeps old versions
     /// of changed pages in memory.
     pub serves: usize,
@@ -160,6 +162,7 @@ impl Default for Limits {
             chunk_bytes: 64 << 10,
             chunks_unacked: 64,
             staged_bytes: usize::MAX / 2,
+            memory_bytes: usize::MAX,
             serves: 16,
             session_stall_ms: 3_000,
             session_resume_ms: 30_000,

@@ -16,6 +16,9 @@ const BLOCK: usize = 64;
 /// The number of shortcuts to buckets. They take 32 KiB, and serve most writes if there are a few thousand keys.
 const SHORTCUTS: usize = 8_192;
 
+/// The memory for a key in `by_key` and in its bucket, apart from the bytes of the key.
+const KEY_OVERHEAD_BYTES: usize = 56;
+
 /// Finds documents by the value at one path.
 #[derive(Debug, Default)]
 pub struct Index {
@@ -27,6 +30,7 @@ pub struct Index {
     /// The numbers of the empty buckets.
     free: Vec<u32>,
     places: Vec<Option<Box<[Place; BLOCK]>>>,
+    key_bytes: usize,
 }
 
 /// The buckets by their numbers. One list for all would stop the node each time it doubles.
@@ -105,6 +109,11 @@ impl Index {
         }
     }
 
+    /// The approximate memory of the index, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.key_bytes + self.places.len() * BLOCK * (size_of::<Place>() + size_of::<u32>())
+    }
+
     /// The key under which the document with this number is indexed.
     pub fn key_of(&self, document: u32) -> Option<&Key> {
         self.buckets.get(self.place(document)?.bucket).map(|bucket| &bucket.key)
@@ -167,7 +176,8 @@ impl Index {
         if let Some(moved) = bucket.documents.get(place.position as usize).copied() {
             *self.place_mut(moved) = place;
         } else if bucket.documents.is_empty() {
-            self.by_key.remove(&std::mem::take(bucket).key);
+            let removed = self.by_key.remove_entry(&std::mem::take(bucket).key);
+            self.key_bytes -= removed.map_or(0, |(key, _)| bytes_of(&key));
             self.free.push(place.bucket);
         }
     }
@@ -187,6 +197,7 @@ impl Index {
     fn add_bucket(&mut self, key: Key) -> u32 {
         let bucket = self.free.pop().unwrap_or_else(|| self.buckets.grow());
         self.buckets.at(bucket).key = key.clone();
+        self.key_bytes += bytes_of(&key);
         self.by_key.insert(key, bucket);
         bucket
     }
@@ -202,6 +213,10 @@ impl Index {
         }
         &mut self.places[block].get_or_insert_with(|| Box::new([NOWHERE; BLOCK]))[document as usize % BLOCK]
     }
+}
+
+fn bytes_of(key: &Key) -> usize {
+    2 * key.bytes() + KEY_OVERHEAD_BYTES
 }
 
 fn slot_of(key: &Key) -> usize {

@@ -90,6 +90,7 @@ impl DataNode {
         check_plain(self, 0, address, Plain::Whole(&exported))?;
         // An older schema would undo a rename, also in the documents that are not in the backup.
         check_schema_change(self, 0, address, Plain::Whole(&exported))?;
+        self.check_effect(0, address, Plain::Whole(&exported)).await?;
         // An older invalidation would make invalid cache entries valid again.
         if address.collection() == cache::INVALIDATIONS {
             return Ok(differing(&exported, &fields_here(self, address)));

@@ -6,6 +6,7 @@ pub(crate) mod advisor;
 pub(crate) mod collection;
 pub mod conflicts;
 pub(crate) mod drafting;
+mod effect;
 #[cfg(test)]
 mod expiry_tests;
 pub mod filtered;

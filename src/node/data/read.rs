@@ -74,6 +74,9 @@ const LISTED_AT_ONCE: usize = 256;
 /// lock.
 const BYTES_AT_ONCE: usize = 64 << 10;
 
+/// It also releases the lock after this time, because a policy can take 50 ms for each document with siblings.
+const RESOLVING_US_MAX: u64 = 5_000;
+
 /// A copy of a document with everything that is needed to read it. The copy shares its pages with the original.
 pub(crate) struct Copied {
     name: String,
@@ -209,8 +212,11 @@ impl DataNode {
             if let Some(copied) = copy_if_large(&replica, name, document) {
                 return Stop::Large(copied);
             }
-            page.push(name, document, show(&replica, name, document, now));
-            if n + 1 == LISTED_AT_ONCE || page.bytes - before > BYTES_AT_ONCE {
+            let resolved = show(&replica, name, document, now);
+            let is_late = resolved.as_ref().is_some_and(|it| !it.view.siblings.is_empty())
+                && self.now().mono_us > now.mono_us + RESOLVING_US_MAX;
+            page.push(name, document, resolved);
+            if is_late || n + 1 == LISTED_AT_ONCE || page.bytes - before > BYTES_AT_ONCE {
                 return Stop::Pause(name.to_string());
             }
         }

@@ -92,6 +92,8 @@ fn check_definition(node: &DataNode, address: &Address, write: Plain<'_>, owner:
 
 /// Limits the number of rules, because a node may have to check all of them for each conflict.
 fn check_policy(node: &DataNode, name: &str, policy: &Policy) -> Result<(), DefinitionError> {
+    let expressions = policy.rules.iter().flat_map(|rule| rule.when.iter().chain(&rule.settings.expr));
+    schemas::check_expressions(expressions).map_err(|cause| Unusable(format!("is too large: {cause}")))?;
     let (rules, beside) = (policy.rules.len(), node.conflicts().rules_beside(name));
     if rules + beside <= ENFORCED_MAX {
         return Ok(());

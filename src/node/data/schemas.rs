@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
-use folkmoot_core::conflict::ConflictDetector;
+use folkmoot_contract::SchemaEffect;
 use folkmoot_core::conflict::detect::within;
 use folkmoot_core::conflict::variables::Spent;
+use folkmoot_core::conflict::{Conflict, ConflictDetector};
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::document::schema::{EMBEDDING_FIELDS, line_of};
 use folkmoot_core::document::{Address, DocumentView, Field, Schema, SchemaError, builtin, collections, path};
 use folkmoot_core::engine::schemas::{COLLECTION as SCHEMAS, DEFINITION, Origin};
@@ -17,7 +19,20 @@ use serde_json::{Map, Value as Json};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::{CollectionError, DocumentWrite, Durability, Receipt, WriteBody};
+use crate::data::effect::times_to_live;
+use crate::{CollectionError, DocumentWrite, Durability, Receipt, WriteBody, WriteError};
+
+/// The maximum size of all expressions of a schema or a policy. Each node stands still while it parses them, which takes
+/// about 10 µs for each byte.
+const EXPRESSIONS_BYTES_MAX: usize = 16 << 10;
+/// The maximum number of former names in a schema. Each read looks for cells under all of them, in 0.1 µs for each.
+const FORMER_NAMES_MAX: usize = 256;
+/// The maximum size of all defaults of a schema. Each read copies them, so they take 32 MiB in a list of 1,000 documents.
+const DEFAULTS_BYTES_MAX: usize = 32 << 10;
+/// The memory for a field of a read document, apart from its name and its value.
+const FIELD_BYTES: usize = 64;
+/// The maximum size of the mark of an expired document. It has the name of each field with `ttl_ms`, and nine more bytes.
+const MARK_BYTES_MAX: usize = 512;
 
 /// The schemas of the collections. A schema gives each field a type, which decides how concurrent writes merge.
 #[derive(Clone, Debug)]
@@ -47,11 +62,25 @@ impl Schemas {
 
     /// Declares the schema of a collection for the whole cluster, or replaces it. Waits for the local disk.
     /// Refuses a change that would hide or misread the writes of a node that still has the old schema.
+    /// Also refuses a schema that would delete documents, or that many documents would break.
     pub async fn set(&self, collection: &str, schema: &Schema) -> Result<Receipt, CollectionError> {
-        let fields = Map::from_iter([(DEFINITION.to_owned(), schema.to_json())]);
-        let write = DocumentWrite::new(Address::new(SCHEMAS, collection)?, WriteBody::Put(fields));
-        Ok(self.node.write(vec![write], Durability::Local).await?)
+        Ok(self.node.write(declaration(collection, schema)?, Durability::Local).await?)
     }
+
+    /// Like [`Schemas::set`], even if the schema deletes documents, or if many documents break its rules.
+    pub async fn force(&self, collection: &str, schema: &Schema) -> Result<Receipt, CollectionError> {
+        Ok(self.node.write_forced(declaration(collection, schema)?, Durability::Local).await?)
+    }
+
+    /// Tells what a schema would do to the documents that exist. Changes nothing.
+    pub async fn effect(&self, collection: &str, schema: &Schema) -> Result<SchemaEffect, WriteError> {
+        self.node.schema_effect(collection, schema.clone()).await
+    }
+}
+
+fn declaration(collection: &str, schema: &Schema) -> Result<Vec<DocumentWrite>, CollectionError> {
+    let fields = Map::from_iter([(DEFINITION.to_owned(), schema.to_json())]);
+    Ok(vec![DocumentWrite::new(Address::new(SCHEMAS, collection)?, WriteBody::Put(fields))])
 }
 
 /// Checks that a schema works for its collection. `text` is the source of the schema: errors name a line in it.
@@ -64,6 +93,10 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
         );
         return Err(error(None, cause));
     }
+    let conditions =
+        schema.rules.iter().flat_map(|rule| rule.check.iter().chain(rule.over.iter().map(|it| &it.condition)));
+    let expressions = conditions.chain(schema.settings.values().flat_map(|settings| &settings.expr));
+    check_expressions(expressions).map_err(|cause| error(None, cause))?;
     builtin::check(collection, schema).map_err(|bad| error(line_of(text, &bad.field), bad.to_string()))?;
     // A name like `host,size` is nearly always a mistake: the index would be on one field with a comma in its name.
     let is_mistake = |name: &&String| {
@@ -93,10 +126,41 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
     if schema.ttl_delete {
         check_ttl_delete(collection, schema).map_err(|cause| error(line_of(text, "ttl_delete"), cause))?;
     }
+    if times_to_live(schema).iter().map(|(name, _)| name.len() + 9).sum::<usize>() > MARK_BYTES_MAX {
+        let cause = "too many fields have `ttl_ms`: with `ttl_delete`, each expired document records all their names. \
+                     Keep `ttl_ms` only on the fields that your writers renew";
+        return Err(error(line_of(text, "ttl_delete"), cause.to_owned()));
+    }
+    if schema.fields.keys().map(|name| schema.names(name).count() - 1).sum::<usize>() > FORMER_NAMES_MAX {
+        let cause = format!(
+            "the fields have more than {FORMER_NAMES_MAX} former names together, and each read looks for all of them: copy \
+             the values to new fields instead"
+        );
+        return Err(error(None, cause));
+    }
+    let defaults = schema.fields.keys().filter_map(|name| Some(name.len() + text_bytes(schema.default_of(name)?)));
+    if defaults.map(|bytes| bytes + FIELD_BYTES).sum::<usize>() > DEFAULTS_BYTES_MAX {
+        let cause = format!(
+            "the defaults take more than {} KiB, and each read copies them: declare fewer or shorter ones",
+            DEFAULTS_BYTES_MAX >> 10
+        );
+        return Err(error(None, cause));
+    }
     ConflictDetector::check(schema).map_err(|bad| {
         let begin = bad.text.lines().next().unwrap_or_default();
         error(text.lines().position(|line| line.contains(begin)).map(|line| line + 1), bad.to_string())
     })
+}
+
+/// Limits the size of all expressions of a schema or a policy.
+pub(super) fn check_expressions<'a>(expressions: impl Iterator<Item = &'a String>) -> Result<(), String> {
+    match expressions.map(String::len).sum::<usize>() {
+        ..=EXPRESSIONS_BYTES_MAX => Ok(()),
+        bytes => Err(format!(
+            "its expressions have {bytes} bytes together, but at most {EXPRESSIONS_BYTES_MAX} are allowed: shorten or \
+             remove some"
+        )),
+    }
 }
 
 /// Compares existing documents with a schema that is not declared yet.
@@ -116,14 +180,9 @@ impl Trial {
     /// Describes each value that does not fit its type, and each broken rule. Skips rules over several documents.
     pub fn misfits(&self, name: &str, fields: Map<String, Json>) -> Vec<String> {
         let mut found = Vec::new();
-        let Ok(mut fields) = self.schema.with_current_names(fields) else {
+        let Some(fields) = self.shown(fields) else {
             return vec!["it has values under two names of a renamed field, which would merge".to_owned()];
         };
-        for name in self.schema.fields.keys() {
-            if let Some(default) = self.schema.default_of(name) {
-                fields.entry(name).or_insert_with(|| default.clone());
-            }
-        }
         for (field, value) in &fields {
             let Some(declared) = self.schema.field(field) else { continue };
             found.extend(misfit(&path::join(field, None), declared, value));
@@ -133,12 +192,27 @@ impl Trial {
                 );
             }
         }
-        let view = DocumentView { fields, ..DocumentView::default() };
-        let broken = within(name, &view, &[], &self.detector, &Spent::default()).into_iter();
-        found.extend(broken.map(|it| {
+        found.extend(self.broken(name, fields, &Spent::default()).into_iter().map(|it| {
             format!("the rule `{}` is broken: {}", it.rule.unwrap_or_default(), it.cause.unwrap_or_default())
         }));
         found
+    }
+
+    /// The conflicts of a document with the rules for single documents.
+    pub(super) fn broken(&self, name: &str, fields: Map<String, Json>, spent: &Spent) -> Vec<Conflict> {
+        let Some(fields) = self.shown(fields) else { return Vec::new() };
+        within(name, &DocumentView { fields, ..DocumentView::default() }, &[], &self.detector, spent)
+    }
+
+    /// The fields with the names and defaults of the schema. `None` if the values of two names would merge.
+    pub(super) fn shown(&self, fields: Map<String, Json>) -> Option<Map<String, Json>> {
+        let mut fields = self.schema.with_current_names(fields).ok()?;
+        for name in self.schema.fields.keys() {
+            if let Some(default) = self.schema.default_of(name) {
+                fields.entry(name).or_insert_with(|| default.clone());
+            }
+        }
+        Some(fields)
     }
 }
 

@@ -14,6 +14,7 @@ pub(crate) mod driver;
 pub mod front_thread;
 pub(crate) mod handle;
 pub mod huge_pages;
+pub(crate) mod log_budget;
 pub mod memory;
 pub mod metrics;
 pub mod names;

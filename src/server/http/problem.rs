@@ -274,6 +274,7 @@ fn of_definition(collection: &str, error: &DefinitionError, said: String) -> Pro
     };
     match error {
         DefinitionError::Invalid(at) => Problem::new(kind, said).with("line", at.line).with("column", at.column),
+        DefinitionError::NeedsForce(_) => Problem::new(kind, said).with("needs_force", true),
         _ => Problem::new(kind, said),
     }
 }

@@ -8,13 +8,20 @@ use serde_json::{Map, Value};
 use crate::http::condition;
 use crate::http::operation::{ApiRequest, HandlerResult};
 use crate::http::problem::{Kind, Problem};
+use crate::http::query::Parameter;
+
+pub(crate) static FORCE: Parameter =
+    Parameter::flag("force", "Accept the change even if it deletes documents, or affects many of them.");
 
 /// Replaces the definition in the document of a schema or a policy.
 pub(crate) async fn define(req: &ApiRequest, address: Address, definition: Value) -> HandlerResult<Receipt> {
     let (if_match, create_only) = condition::of_write(&req.headers)?;
     let body = WriteBody::Put(Map::from_iter([(DEFINITION.to_owned(), definition)]));
     let write = DocumentWrite { address, body, if_match, create_only, missing: Missing::Create, diff: false };
-    Ok(req.node.write(vec![write], req.durability()).await?)
+    Ok(match req.params.flag(&FORCE) {
+        true => req.node.write_forced(vec![write], req.durability()).await?,
+        false => req.node.write(vec![write], req.durability()).await?,
+    })
 }
 
 /// Builds the problem for an invalid schema or policy. The problem includes the line and column of the error.

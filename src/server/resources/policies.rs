@@ -33,8 +33,12 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("PUT /v1/policies/{name}", "putPolicy", put)
         .for_admins()
         .honours_key()
-        .description("Creates or replaces a policy, and activates it on all nodes.")
-        .takes(&[&DURABILITY])
+        .description(
+            "Creates or replaces a policy, and activates it on all nodes. Without `force`, it is refused if more than \
+             ten current conflicts would show another value, begin to wait, or be escalated. The problem then has \
+             `needs_force`.",
+        )
+        .takes(&[&DURABILITY, &definition::FORCE])
         .body_or_toml::<Policy>()
         .problems(&[Kind::BadPolicy]);
     api.on("POST /v1/policies/test", "testPolicy", test)

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_contract::{CollectionSchema, CollectionSchemas, SchemaDefinition};
+use folkmoot_contract::{CollectionSchema, CollectionSchemas, SchemaDefinition, SchemaEffect};
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::document::builtin::builtins;
 use folkmoot_core::document::toml::{Table, from_toml};
@@ -37,14 +37,25 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("PUT /v1/schemas/{collection}", "putSchema", put)
         .for_admins()
         .honours_key()
-        .description("Declares the schema of a collection, and activates it on all nodes.")
-        .takes(&[&DURABILITY])
+        .description("Declares the schema of a collection, and activates it on all nodes. Without `force`, it is refused \
+             if it would delete documents at once, or if more than ten would begin to break a rule. The problem then has \
+             `needs_force`.",
+        )
+        .takes(&[&DURABILITY, &definition::FORCE])
         .headers(&[
             ("If-Match", "The schema's document must have one of these tags. Otherwise the answer is 412."),
             ("If-None-Match", "`*`: only if the collection has no declared schema."),
         ])
         .body_or_toml::<SchemaDefinition>()
         .problems(&[Kind::BadSchema]);
+    api.on("POST /v1/schemas/{collection}/check", "checkSchema", check)
+        .for_admins()
+        .needs_no_key()
+        .description(
+            "Tells which documents a schema would delete, and how many would break its rules. Changes nothing.",
+        )
+        .body_or_toml::<SchemaDefinition>()
+        .problems(&[Kind::BadSchema, Kind::ShuttingDown]);
 }
 
 async fn list(req: ApiRequest) -> HandlerResult {
@@ -79,6 +90,12 @@ async fn put(req: ApiRequest) -> HandlerResult<Receipt> {
     check_collection(req.name())?;
     let schema = parse(req.name(), req.received()?)?;
     definition::define(&req, Address::new(COLLECTION, req.name())?, schema.to_json()).await
+}
+
+async fn check(req: ApiRequest) -> HandlerResult<SchemaEffect> {
+    check_collection(req.name())?;
+    let schema = parse(req.name(), req.received()?)?;
+    Ok(req.node.schemas().effect(req.name(), &schema).await?)
 }
 
 /// Returns status 400 if the body is not valid JSON or TOML. Returns status 422 if the body parses but is not a valid

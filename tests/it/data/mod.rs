@@ -4,6 +4,7 @@ pub mod filtered;
 pub mod find;
 pub mod idempotency;
 pub mod json;
+pub mod mistakes;
 pub mod nearest;
 pub mod schema_changes;
 pub mod schemas;

@@ -91,7 +91,7 @@ async fn a_search_follows_a_catch_up_a_conflict_a_schema_and_an_expiry() {
 
     let schema = json!({ "ttl_delete": true, "fields": { "alive": { "type": "lww", "ttl_ms": 1 } } });
     here.http.delete("notes/c").await.ok();
-    here.http.ask("PUT", "/v1/schemas/notes", &[], schema).await.ok();
+    here.http.ask("PUT", "/v1/schemas/notes?force=true", &[], schema).await.ok();
     eventually("the document expires", async || ids(here, east.clone()).await, |ids| ids == "b d").await;
 }
 

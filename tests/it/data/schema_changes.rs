@@ -313,7 +313,7 @@ async fn a_late_renewal_under_the_old_name_undoes_an_expiry() {
     west.put("c/1", json!({ "beat": 1, "user": "ada" })).await.ok();
     world.cut().await;
     let renamed = "[fields.heartbeat]\ntype = 'contested'\nrenamed_from = ['beat']";
-    world.schema("c", &format!("ttl_delete = true\n{renamed}\nttl_ms = 1")).await;
+    put_text(west, "/v1/schemas/c?force=true", &format!("ttl_delete = true\n{renamed}\nttl_ms = 1")).await.ok();
     eventually("the expiry", async || west.get("/v1/docs/c/1").await.status, |status| *status == 404).await;
     world.schema("c", renamed).await;
     world.http(1).shows("/v1/schemas/c", |schema| schema["ttl_delete"].is_null()).await;

@@ -25,15 +25,17 @@ check = "!has(doc.limit) || doc.limit < 10"
 "#;
 
 #[tokio::test]
-async fn a_check_names_the_rules_that_it_leaves_out_and_its_advice_works() {
+async fn a_check_covers_new_rules_across_documents_and_its_advice_works() {
     let cluster = Cluster::start(1).await;
     for name in ["hosts/a", "hosts/b"] {
         cluster[0].http.put(name, json!({ "ip": 1 })).await.ok();
     }
     let text = json!({ "rules": [{ "name": "ip", "exclusive": "ip" }] }).to_string();
     let checked = schema(&cluster[0], "check", "hosts", &text).await;
-    assert!(checked.stderr.contains("the rule `ip` spans documents, and is not checked here"), "{checked:?}");
+    assert!(checked.failed(1).contains("2 of 2 documents would break a rule: hosts/a breaks `ip`"), "{checked:?}");
     schema(&cluster[0], "put", "hosts", &text).await.ok();
+    let checked = schema(&cluster[0], "check", "hosts", &text).await;
+    assert!(checked.stderr.contains("the rule `ip` spans documents, and is active already"), "{checked:?}");
     let listed = async || cluster[0].cli(&["conflicts", "ls"]).await.stdout;
     crate::harness::eventually("the conflict", listed, |listed| listed.contains("hosts/a")).await;
     let refused = cluster[0].cli(&["conflicts", "resolve", "hosts/a", "--choose", "1"]).await;

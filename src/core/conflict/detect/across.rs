@@ -1,44 +1,135 @@
 //! Conflicts across documents: limits over a collection, and exclusive values.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Map, Value as Json};
 
-use super::{Class, Conflict, conflict_id, of_rule};
+use super::{Class, Conflict, conflict_id, of_rule, of_unlisted};
 use crate::conflict::detector::{ConflictDetector, Ready, id_of, of_document};
+use crate::conflict::expression::{Expression, shortened};
 use crate::conflict::variables::{STEPS_MAX, Spent};
+use crate::document::address::collection_of;
 use crate::document::rule::{Over, Rule};
 
-/// The current fields of each document in a collection, by `collection/id`.
-pub type Collection = BTreeMap<String, Map<String, Json>>;
+type Fields = Map<String, Json>;
 
 /// The rules of some collections, with copies of all documents that they read.
 #[derive(Clone, Debug, Default)]
 pub struct RuleCheck {
-    pub(crate) detectors: BTreeMap<Box<str>, Arc<ConflictDetector>>,
-    pub(crate) copies: BTreeMap<Box<str>, Collection>,
+    detectors: BTreeMap<Box<str>, Arc<ConflictDetector>>,
+    copies: BTreeMap<Box<str>, Collection>,
+}
+
+/// The fields that rules read, by `collection/id`. As JSON text, they take a tenth of the memory of a map.
+#[derive(Clone, Debug, Default)]
+struct Collection {
+    documents: BTreeMap<Box<str>, Box<[u8]>>,
+    bytes: usize,
+    /// Remembers for the first names of fields whether a rule reads them.
+    is_read: BTreeMap<String, bool>,
 }
 
 /// The result of a [`RuleCheck`].
 #[derive(Clone, Debug, Default)]
 pub struct BrokenRules {
-    pub(crate) by_collection: Vec<(Box<str>, Vec<Arc<Conflict>>)>,
-    /// Each rule reads all of its documents once.
+    /// The listed conflicts of each collection.
+    pub by_collection: Vec<(Box<str>, Vec<Arc<Conflict>>)>,
+    /// The number of documents that break a rule, listed or not. A document counts once for each rule.
+    pub documents: usize,
+    /// The cost of the check, in reads of one document.
     pub(crate) reads: usize,
 }
 
+/// The conflicts of one collection.
+#[derive(Default)]
+struct Found {
+    listed: Vec<Conflict>,
+    /// The documents that break the current rule, and are not listed.
+    further: usize,
+    documents: usize,
+    reads: usize,
+}
+
 impl RuleCheck {
+    /// Prepares the check of these collections. Then copy the documents of [`RuleCheck::collections`].
+    pub fn new(detectors: BTreeMap<Box<str>, Arc<ConflictDetector>>) -> Self {
+        let read = detectors.iter().flat_map(|(collection, detector)| looks_at(detector).chain([&**collection]));
+        Self { copies: read.map(|collection| (collection.into(), Collection::default())).collect(), detectors }
+    }
+
+    /// The collections that the rules read.
+    pub fn collections(&self) -> impl Iterator<Item = &str> {
+        self.copies.keys().map(|collection| &**collection)
+    }
+
+    /// True if the check takes further documents of this collection. It takes one more than its limits allow, so that
+    /// the rules can tell that the collection is too large.
+    pub fn has_room(&self, collection: &str) -> bool {
+        self.copies.get(collection).is_some_and(|copies| !copies.is_too_large())
+    }
+
+    /// Adds or replaces the copy of a document. `None` removes it.
+    pub fn copy(&mut self, name: &str, fields: Option<Fields>) {
+        let collection = collection_of(name);
+        let Some(copies) = self.copies.get_mut(collection) else { return };
+        copies.bytes -= copies.documents.remove(name).map_or(0, |old| old.len());
+        let Some(mut fields) = fields else { return };
+        fields.retain(|field, _| {
+            copies.is_read.get(field).copied().unwrap_or_else(|| {
+                let is_read = reads(&self.detectors, collection, field);
+                copies.is_read.extend((copies.is_read.len() < NAMES_MAX).then(|| (field.clone(), is_read)));
+                is_read
+            })
+        });
+        let text = serde_json::to_vec(&fields).unwrap_or_default();
+        copies.bytes += text.len();
+        copies.documents.insert(name.into(), text.as_slice().into());
+    }
+
     /// Evaluates the rules. This can take half a second for each rule.
     pub fn run(self) -> BrokenRules {
-        let (mut broken, copies) = (BrokenRules::default(), |collection: &str| self.copies.get(collection));
+        let (mut broken, empty) = (BrokenRules::default(), Collection::default());
+        let copies = |collection: &str| self.copies.get(collection).unwrap_or(&empty);
         for (collection, detector) in &self.detectors {
-            let read = looks_at(detector).chain([&**collection]).filter_map(copies);
-            broken.reads += read.map(Collection::len).sum::<usize>() * detector.rules().len();
-            let found = copies(collection).map(|own| across(detector, own, copies)).unwrap_or_default();
-            broken.by_collection.push((collection.clone(), found.into_iter().map(Arc::new).collect()));
+            let Found { listed, documents, reads, .. } = across(detector, copies(collection), copies);
+            (broken.documents, broken.reads) = (broken.documents + documents, broken.reads + reads);
+            broken.by_collection.push((collection.clone(), listed.into_iter().map(Arc::new).collect()));
         }
         broken
+    }
+}
+
+impl Collection {
+    fn len(&self) -> usize {
+        self.documents.len()
+    }
+
+    fn is_too_large(&self) -> bool {
+        self.len() > DOCUMENTS_MAX || self.bytes > BYTES_MAX
+    }
+
+    fn first(&self) -> &str {
+        self.documents.keys().next().map_or("", |name| name)
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&str, Fields)> {
+        self.documents.iter().map(|(name, text)| (&**name, parse(text)))
+    }
+}
+
+fn parse(text: &[u8]) -> Fields {
+    serde_json::from_slice(text).unwrap_or_default()
+}
+
+impl Found {
+    fn add(&mut self, documents: usize, conflict: impl FnOnce() -> Conflict) {
+        self.documents += documents;
+        match self.listed.len() < LISTED_MAX {
+            true => self.listed.push(conflict()),
+            false => self.further += documents,
+        }
     }
 }
 
@@ -54,6 +145,22 @@ const PAIRS_STEPS_MAX: u64 = 8 * STEPS_MAX;
 /// about 5 µs.
 pub const DOCUMENTS_MAX: usize = 1 << 17;
 
+/// The maximum size of the fields that the rules read from one collection: 256 bytes for each of the most documents.
+const BYTES_MAX: usize = 256 * DOCUMENTS_MAX;
+
+/// Documents can have any number of different fields, so a check remembers only this many names.
+const NAMES_MAX: usize = 4_096;
+
+/// A contention names this many of the other documents. Its cause has their number.
+const OTHERS_MAX: usize = 64;
+
+/// To read a document takes about as long as this many steps of an expression.
+const STEPS_PER_READ: u64 = 25;
+
+/// If this few documents are compared with all items, the items are parsed again for each. Otherwise there are at most
+/// 16,384 items, which are parsed once.
+const FEW_DOCUMENTS: usize = 16;
+
 /// The maximum number of cross-document conflicts that are listed for one collection. An extra entry reports how many
 /// were left out. If so many documents break a rule, the rule itself is probably wrong.
 pub const LISTED_MAX: usize = 4_096;
@@ -68,124 +175,137 @@ pub fn looks_at(detector: &ConflictDetector) -> impl Iterator<Item = &str> {
     detector.rules().iter().filter_map(|ready| ready.rule.over.as_ref()).map(|over| over.collection.as_str())
 }
 
+/// True if a rule across documents can depend on this field of this collection.
+fn reads(detectors: &BTreeMap<Box<str>, Arc<ConflictDetector>>, collection: &str, field: &str) -> bool {
+    let uses = |expression: &Option<Result<Expression, String>>, object: &str| {
+        expression.as_ref().is_some_and(|parsed| parsed.as_ref().is_ok_and(|it| it.looks_at(object, field)))
+    };
+    let reads = |own: &str, Ready { rule, check, condition }: &Ready| match &rule.over {
+        Some(over) => {
+            own == collection && (uses(check, "doc") || uses(condition, "doc"))
+                || over.collection == collection && (over.sum.as_deref() == Some(field) || uses(condition, "item"))
+        }
+        None => own == collection && rule.exclusive.as_deref() == Some(field),
+    };
+    detectors.iter().any(|(own, detector)| detector.rules().iter().any(|ready| reads(own, ready)))
+}
+
 /// Checks a collection against its cross-document rules. `other` returns another collection by name.
-pub fn across<'a>(
-    detector: &ConflictDetector,
-    collection: &'a Collection,
-    other: impl Fn(&str) -> Option<&'a Collection>,
-) -> Vec<Conflict> {
-    let mut found = Vec::new();
-    for ready in detector.rules() {
-        if let Some(cause) = too_many(ready, collection, &other) {
-            let first = collection.keys().next().map_or("", String::as_str);
-            found.push(of_rule(&ready.rule, first, cause));
+fn across<'a>(detector: &ConflictDetector, collection: &Collection, other: impl Fn(&str) -> &'a Collection) -> Found {
+    let mut found = Found::default();
+    for ready in detector.rules().iter().filter(|ready| ready.rule.over.is_some() || ready.rule.exclusive.is_some()) {
+        let over = ready.rule.over.as_ref().map(|over| (over, other(&over.collection)));
+        let before = found.listed.len();
+        found.reads += collection.len() + over.map_or(0, |(_, items)| items.len());
+        let checked = match (over, &ready.rule.exclusive) {
+            _ if collection.is_too_large() || over.is_some_and(|(_, items)| items.is_too_large()) => Err(format!(
+                "a collection has more than {DOCUMENTS_MAX} documents, or {} MiB in the fields that rules read: too much \
+                 for a rule across documents",
+                BYTES_MAX >> 20
+            )),
+            (Some((over, items)), _) => {
+                let spent = Spent::of(PAIRS_STEPS_MAX);
+                let checked = bounds(ready, over, (collection, items), &spent, &mut found);
+                found.reads += (spent.steps() / STEPS_PER_READ) as usize;
+                checked
+            }
+            (None, field) => {
+                contentions(&ready.rule, field.as_deref().unwrap_or_default(), collection, &mut found);
+                Ok(())
+            }
+        };
+        match (checked, std::mem::take(&mut found.further)) {
+            (Ok(()), 0) => {}
+            (Ok(()), further) => found.listed.push(of_unlisted(&ready.rule, collection.first(), further)),
+            (Err(cause), _) => {
+                found.listed.truncate(before);
+                found.documents += collection.len();
+                found.listed.push(of_rule(&ready.rule, collection.first(), cause));
+            }
+        }
+    }
+    found
+}
+
+fn contentions(rule: &Rule, field: &str, collection: &Collection, found: &mut Found) {
+    let claims = collection.iter().filter_map(|(name, fields)| Some((key(fields.get(field))?, name)));
+    let mut claims = Vec::from_iter(claims);
+    claims.sort_unstable();
+    for claims in claims.chunk_by(|a, b| a.0 == b.0) {
+        let [(value, first), others @ ..] = claims else { continue };
+        if others.is_empty() {
             continue;
         }
-        let of_rule = match (&ready.rule.exclusive, &ready.rule.over) {
-            (Some(field), _) => contentions(&ready.rule, field, collection),
-            (None, Some(over)) => {
-                let empty = Collection::new();
-                bounds(ready, over, collection, other(&over.collection).unwrap_or(&empty))
-            }
-            (None, None) => Vec::new(),
-        };
-        let room = LISTED_MAX.saturating_sub(found.len());
-        found.extend(listed(&ready.rule, of_rule, collection, room));
-    }
-    found
-}
-
-fn listed(rule: &Rule, mut found: Vec<Conflict>, collection: &Collection, room: usize) -> Vec<Conflict> {
-    let further = found.len().saturating_sub(room);
-    if further > 0 {
-        found.truncate(room);
-        let first = collection.keys().next().map_or("", String::as_str);
-        let cause = format!("{further} more are not listed: the limit for a collection's rules is {LISTED_MAX}");
-        found.push(Conflict {
-            id: conflict_id(&[first, "rule", &rule.name, "more"], &[]),
-            ..of_rule(rule, first, cause)
+        found.add(claims.len(), || Conflict {
+            id: conflict_id(&[first, "rule", &rule.name, value], &[]),
+            others: others.iter().take(OTHERS_MAX).map(|(_, name)| (*name).to_owned()).collect(),
+            field: Some(field.to_owned()),
+            class: Class::Contention,
+            score: 4 + claims.len() as u32,
+            ..of_rule(rule, first, format!("{} documents have `{field}` {}", claims.len(), shortened(value)))
         });
     }
-    found
 }
 
-fn contentions(rule: &Rule, field: &str, collection: &Collection) -> Vec<Conflict> {
-    let mut claims: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for (name, fields) in collection {
-        if let Some(value) = key(fields.get(field)) {
-            claims.entry(value).or_default().push(name);
-        }
-    }
-    let contended = claims.into_iter().filter(|(_, claimants)| claimants.len() > 1);
-    contended
-        .map(|(value, claimants)| {
-            let cause = format!("{} documents have `{field}` {value}", claimants.len());
-            Conflict {
-                id: conflict_id(&[claimants[0], "rule", &rule.name, &value], &[]),
-                others: claimants[1..].iter().map(|name| (*name).to_owned()).collect(),
-                field: Some(field.to_owned()),
-                class: Class::Contention,
-                score: 4 + claimants.len() as u32,
-                ..of_rule(rule, claimants[0], cause)
-            }
-        })
-        .collect()
-}
-
-fn bounds(ready: &Ready, over: &Over, collection: &Collection, items: &Collection) -> Vec<Conflict> {
-    let summed = |item: &Map<String, Json>| match &over.sum {
+/// Fails if the rule cannot be checked at all.
+fn bounds(
+    ready: &Ready,
+    over: &Over,
+    (collection, items): (&Collection, &Collection),
+    spent: &Spent,
+    found: &mut Found,
+) -> Result<(), String> {
+    let summed = |item: &Fields| match &over.sum {
         Some(field) => item.get(field).and_then(Json::as_f64).unwrap_or(0.0),
         None => 0.0,
     };
-    let fail = |cause: String| {
-        let first = collection.keys().next().map_or("", String::as_str);
-        vec![of_rule(&ready.rule, first, cause)]
-    };
-    let mut found = Vec::new();
-    let spent = Spent::of(PAIRS_STEPS_MAX);
-    let joined = Join::of(&over.condition);
-    let mut by_value: BTreeMap<String, (f64, u64)> = BTreeMap::new();
+    let (joined, pairs) = (Join::of(&over.condition), collection.len().saturating_mul(items.len()));
+    let (mut by_value, mut parsed) = (BTreeMap::<String, (f64, u64)>::new(), Vec::new());
     if let Some(join) = &joined {
-        for item in items.values() {
-            let Some(key) = join.of_item(item) else { continue };
+        for (_, item) in items.iter() {
+            let Some(key) = join.of_item(&item) else { continue };
             let sums = by_value.entry(key).or_default();
-            *sums = (sums.0 + summed(item), sums.1 + 1);
+            *sums = (sums.0 + summed(&item), sums.1 + 1);
         }
-    } else if collection.len().saturating_mul(items.len()) > PAIRS_MAX {
-        let pairs = collection.len().saturating_mul(items.len());
-        return fail(format!(
+    } else if pairs > PAIRS_MAX {
+        return Err(format!(
             "the rule compares {pairs} pairs of documents, more than {PAIRS_MAX}: use `item.FIELD == id` or \
              `item.FIELD == doc.FIELD` as its `where`"
         ));
+    } else if collection.len() > FEW_DOCUMENTS {
+        parsed.extend(items.iter().map(|(_, item)| item));
     }
-    for (name, fields) in collection {
+    for (name, fields) in collection.iter() {
         let sums = match (&joined, &ready.condition) {
             (Some(join), _) => {
-                let key = join.of_document(name, fields);
-                Ok(key.and_then(|key| by_value.get(&key)).copied().unwrap_or_default())
+                let key = join.of_document(name, &fields);
+                key.and_then(|key| by_value.get(&key)).copied().unwrap_or_default()
             }
-            (None, Some(Ok(condition))) => items.iter().try_fold((0.0, 0), |sums, (item_name, item)| {
-                let variables = of_document(name, fields, &spent).with("item", item).with("item_id", id_of(item_name));
-                Ok(if condition.holds(&variables)? { (sums.0 + summed(item), sums.1 + 1) } else { sums })
-            }),
-            (None, Some(Err(cause))) => Err(cause.clone()),
-            (None, None) => Ok((0.0, 0)),
+            (None, Some(Ok(condition))) => {
+                let mut sums = (0.0, 0);
+                for (at, (item_name, text)) in items.documents.iter().enumerate() {
+                    let item: Cow<'_, Fields> = parsed.get(at).map_or_else(|| Cow::Owned(parse(text)), Cow::Borrowed);
+                    let variables = of_document(name, &fields, spent).with("item", &*item);
+                    if condition.holds(&variables.with("item_id", id_of(item_name)))? {
+                        sums = (sums.0 + summed(&item), sums.1 + 1);
+                    }
+                }
+                sums
+            }
+            (None, Some(Err(cause))) => return Err(cause.clone()),
+            (None, None) => (0.0, 0),
         };
-        match sums {
-            Ok(sums) => {
-                let total = number(sums.0);
-                let variables = of_document(name, fields, &spent).with("total", &total).with("count", sums.1);
-                let broken = ready.broken(&variables);
-                let describe = |cause: String| match &over.sum {
-                    Some(_) => format!("{cause}: the total of {} {} is {}", sums.1, over.collection, sums.0),
-                    None => format!("{cause}: `count` is {}", sums.1),
-                };
-                found.extend(broken.map(|cause| of_rule(&ready.rule, name, describe(cause))));
-            }
-            Err(cause) => return fail(cause),
+        let total = number(sums.0);
+        let variables = of_document(name, &fields, spent).with("total", &total).with("count", sums.1);
+        let describe = |cause: String| match &over.sum {
+            Some(_) => format!("{cause}: the total of {} {} is {}", sums.1, over.collection, sums.0),
+            None => format!("{cause}: `count` is {}", sums.1),
+        };
+        if let Some(cause) = ready.broken(&variables) {
+            found.add(1, || of_rule(&ready.rule, name, describe(cause)));
         }
     }
-    found
+    Ok(())
 }
 
 /// Converts the sum to JSON. A whole number becomes an integer, so that it can be compared with the integers in
@@ -193,21 +313,6 @@ fn bounds(ready: &Ready, over: &Over, collection: &Collection, items: &Collectio
 fn number(sum: f64) -> Json {
     let whole = sum.fract() == 0.0 && sum.abs() < 9e15;
     if whole { Json::from(sum as i64) } else { Json::from(sum) }
-}
-
-fn too_many<'a>(
-    ready: &Ready,
-    collection: &'a Collection,
-    other: impl Fn(&str) -> Option<&'a Collection>,
-) -> Option<String> {
-    let over = ready.rule.over.as_ref();
-    if over.is_none() && ready.rule.exclusive.is_none() {
-        return None;
-    }
-    let items = over.and_then(|over| other(&over.collection)).map_or(0, Collection::len);
-    let documents = collection.len().max(items);
-    (documents > DOCUMENTS_MAX)
-        .then(|| format!("a collection has more than {DOCUMENTS_MAX} documents, too many for a rule across documents"))
 }
 
 /// A condition of the form `item.field == id` or `item.field == doc.field`.
@@ -274,15 +379,19 @@ mod tests {
     use super::*;
     use crate::document::Schema;
 
-    fn collection(name: &str, documents: Json) -> Collection {
-        let Json::Object(documents) = documents else { return Collection::new() };
+    type Documents = BTreeMap<String, Fields>;
+
+    fn collection(name: &str, documents: Json) -> Documents {
+        let Json::Object(documents) = documents else { return Documents::new() };
         let fields = |value: Json| value.as_object().cloned().unwrap_or_default();
         documents.into_iter().map(|(id, value)| (format!("{name}/{id}"), fields(value))).collect()
     }
 
-    fn detect_conflicts(schema: &str, own: &Collection, items: &Collection) -> Vec<Conflict> {
-        let detector = ConflictDetector::of(&Arc::new(Schema::parse(schema).unwrap()));
-        across(&detector, own, |name| (name == "vms").then_some(items))
+    fn detect_conflicts(schema: &str, own: &Documents, items: &Documents) -> Vec<Conflict> {
+        let detector = Arc::new(ConflictDetector::of(&Arc::new(Schema::parse(schema).unwrap())));
+        let mut check = RuleCheck::new([(collection_of(own.keys().next().unwrap()).into(), detector)].into());
+        own.iter().chain(items).for_each(|(name, fields)| check.copy(name, Some(fields.clone())));
+        check.run().by_collection.remove(0).1.into_iter().map(Arc::unwrap_or_clone).collect()
     }
 
     const MEMORY: &str = "[[rules]]\nname = \"memory\"\nseverity = \"critical\"\ncheck = \"total <= doc.memory_mb\"\n\
@@ -308,10 +417,21 @@ mod tests {
     #[test]
     fn conflicts_beyond_the_limit_are_counted_but_not_listed() {
         let vm = |n: usize| (format!("vms/{n}"), Map::from_iter([("ip".to_owned(), json!(n / 2))]));
-        let vms: Collection = (0..2 * (LISTED_MAX + 7)).map(vm).collect();
+        let vms: Documents = (0..2 * (LISTED_MAX + 7)).map(vm).collect();
         let found = detect_conflicts("[[rules]]\nname = \"address\"\nexclusive = \"ip\"", &vms, &vms);
         assert_eq!(found.len(), LISTED_MAX + 1);
-        assert!(found[LISTED_MAX].cause.as_ref().unwrap().starts_with("7 more"), "{:?}", found[LISTED_MAX]);
+        assert!(found[LISTED_MAX].cause.as_ref().unwrap().starts_with("14 more documents"), "{:?}", found[LISTED_MAX]);
+    }
+
+    #[test]
+    fn only_the_fields_that_a_rule_reads_count_towards_the_size_of_a_collection() {
+        let large = json!({ "ip": 1, "notes": "x".repeat(BYTES_MAX / 100) });
+        let vms = collection("vms", (0..100).map(|n| (n.to_string(), large.clone())).collect());
+        let found =
+            |field: &str| detect_conflicts(&format!("[[rules]]\nname = 'r'\nexclusive = '{field}'"), &vms, &vms);
+        let small = found("ip").remove(0);
+        assert_eq!((small.cause.unwrap(), small.others.len()), ("100 documents have `ip` 1".to_owned(), OTHERS_MAX));
+        assert!(found("notes")[0].cause.as_ref().unwrap().contains("too much for a rule across documents"));
     }
 
     #[test]

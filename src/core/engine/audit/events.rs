@@ -3,6 +3,7 @@
 //! | event | record |
 //! |---|---|
 //! | a conflict that waits for a decision, or is critical | `detected`, never grouped |
+//! | a broken rule, or a policy that reopens a conflict, while hundreds of conflicts wait | grouped if there are many |
 //! | a resolver resolves a conflict | `detected` and `resolved`, grouped if there are many |
 //! | a resolver restores the value from before a conflict | `detected` and `rolled_back` |
 //! | a conflict across documents | `detected` at its start and `resolved` at its end, grouped if there are many |
@@ -110,6 +111,9 @@ impl Audit {
                     true => self.record_settled(conflict, cx),
                     false => self.flood.group(Kind::Resolved, conflict, strategy, mono_ms),
                 }
+            }
+            (false, true) if self.recorded_conflicts.are_many() && !self.flood.takes(1, cx.now.mono_ms()) => {
+                self.flood.group(Kind::Reopened, conflict, conflict.resolver.unwrap_or("none"), cx.now.mono_ms());
             }
             (false, true) => {
                 let detail =

@@ -29,7 +29,7 @@ pub struct Flood {
     /// The remaining budget of the rate limit. Each individual record costs 1,000 units.
     room: u64,
     filled_ms: u64,
-    /// There are at most two groups: one for new conflicts and one for ended conflicts.
+    /// There are at most three groups: for new, for reopened and for ended conflicts.
     groups: BTreeMap<Kind, Group>,
 }
 

@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::flood::BURST;
 use super::rows::Rows;
 use super::{Audit, Context};
 use crate::conflict::detect::across;
@@ -44,6 +45,11 @@ fn key_of(id: &str) -> Vec<u8> {
 }
 
 impl RecordedConflicts {
+    /// True if so many conflicts wait that a rule or a policy is the likely cause. What these derive may then be grouped.
+    pub(super) fn are_many(&self) -> bool {
+        self.len as u64 >= BURST
+    }
+
     fn holds(&self, collection: &str, id: &str) -> bool {
         self.recorded.get(collection).is_some_and(|recorded| recorded.contains_key(id))
     }
@@ -121,6 +127,9 @@ impl Audit {
     pub(in crate::engine) fn record_finding(&mut self, finding: &Finding, cx: &mut Context<'_>) {
         match finding {
             Finding::Within(difference) => self.record_within(difference, cx),
+            Finding::Unlisted(conflicts) => {
+                conflicts.iter().for_each(|conflict| self.recorded_conflicts.end(WITHIN, &conflict.id, &mut self.rows));
+            }
             Finding::Across(collection, difference) => self.record_across(collection, difference, cx),
             Finding::Merged(kind) => self.counts.merged(*kind),
         }
@@ -136,6 +145,7 @@ impl Audit {
             match earlier {
                 // An earlier process recorded this conflict, and the store was rebuilt afterwards.
                 None if recorded => {}
+                None if self.is_one_of_many(conflict) => self.record_one_of_many(conflict, cx),
                 None => self.record_detected(conflict, cx),
                 Some(earlier) => self.record_turned(earlier, conflict, cx),
             }
@@ -146,9 +156,16 @@ impl Audit {
             }
         }
         for conflict in &difference.ended {
-            self.record_ended(conflict, cx);
+            match self.is_one_of_many(conflict) {
+                true => self.record_end_of_many(conflict, false, cx),
+                false => self.record_ended(conflict, cx),
+            }
             self.recorded_conflicts.end(WITHIN, &conflict.id, &mut self.rows);
         }
+    }
+
+    fn is_one_of_many(&self, conflict: &Conflict) -> bool {
+        conflict.rule.is_some() && self.recorded_conflicts.are_many()
     }
 
     /// The previous process may have stopped before it recorded the start or the end of some conflicts. This function
@@ -159,7 +176,8 @@ impl Audit {
         }
         self.recalled = true;
         let waits = |conflict: &&Conflict| conflict.status.waits();
-        let listed: Vec<Conflict> = cx.documents.conflicts.within().filter(waits).cloned().collect();
+        let conflicts = cx.documents.conflicts;
+        let listed: Vec<Conflict> = conflicts.within().chain(conflicts.counts()).filter(waits).cloned().collect();
         for conflict in
             listed.iter().filter(|conflict| !self.recorded_conflicts.holds(WITHIN, &conflict.id)).collect::<Vec<_>>()
         {

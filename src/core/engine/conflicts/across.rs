@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use super::detection::emit_difference;
 use super::{Conflicts, Context, Documents, Finding};
-use crate::conflict::detect::across::{self, BrokenRules, Collection, DOCUMENTS_MAX, RuleCheck};
+use crate::conflict::detect::across::{self, BrokenRules, RuleCheck};
 use crate::document::address::collection_of;
-use crate::engine::Output;
 use crate::engine::work::{Budget, cost_of, count_visits};
+use crate::engine::{Now, Output};
 
 /// The interval between checks of rules over whole collections, in ms. Each check reads all documents of these
 /// collections.
@@ -33,14 +33,9 @@ pub(super) struct Copying {
 
 impl Copying {
     fn copy(&mut self, name: &str, documents: Documents<'_>) {
-        // Take one document more than the limit, so that the rules can detect that the collection is too large.
-        let Some(copies) = self.check.copies.get_mut(collection_of(name)).filter(|it| it.len() <= DOCUMENTS_MAX) else {
-            return;
-        };
-        match documents.view(name) {
-            Some(view) => copies.insert(name.to_owned(), view.fields),
-            None => copies.remove(name),
-        };
+        if self.check.has_room(collection_of(name)) {
+            self.check.copy(name, documents.view(name).map(|view| view.fields));
+        }
     }
 
     fn step(&mut self, documents: Documents<'_>) {
@@ -53,7 +48,7 @@ impl Copying {
                 self.copy(name, documents);
                 budget.spend(COPY_COST * cost_of(document));
                 if !budget.is_left() {
-                    let has_room = self.check.copies.get(&collection).is_some_and(|it| it.len() <= DOCUMENTS_MAX);
+                    let has_room = self.check.has_room(&collection);
                     self.unread.extend(has_room.then(|| (collection, Some(name.clone()))));
                     break;
                 }
@@ -70,6 +65,12 @@ impl Conflicts {
         }
         let lookers = cx.schemas.collections_that_sum(changed);
         self.due.extend(lookers);
+    }
+
+    /// Follows a change of a schema or a policy.
+    pub(super) fn hasten_check(&mut self, now: Now) {
+        self.has_new_schema = true;
+        self.look_at_ms = self.look_at_ms.min(now.mono_ms() + ACROSS_MS);
     }
 
     /// Keeps the copies up to date.
@@ -101,17 +102,11 @@ impl Conflicts {
     }
 
     fn begin_check(&mut self, cx: &Context<'_>) -> Copying {
-        let mut copying = Copying::default();
-        for collection in std::mem::take(&mut self.due) {
-            let detector = cx.schemas.detector(&collection);
-            for read in across::looks_at(&detector).chain([&*collection]) {
-                copying.check.copies.insert(read.into(), Collection::new());
-                copying.unread.insert(read.into(), None);
-            }
-            copying.check.detectors.insert(collection, detector);
-        }
-        self.checks_begun += 1;
-        copying
+        let due = std::mem::take(&mut self.due).into_iter();
+        let check =
+            RuleCheck::new(due.map(|collection| (collection.clone(), cx.schemas.detector(&collection))).collect());
+        (self.checks_begun, self.has_new_schema) = (self.checks_begun + 1, false);
+        Copying { unread: check.collections().map(|collection| (collection.into(), None)).collect(), check }
     }
 
     pub(in crate::engine) fn on_checked(&mut self, broken: BrokenRules, cx: &mut Context<'_>) {
@@ -123,6 +118,7 @@ impl Conflicts {
             self.findings.push_back(Finding::Across(collection, difference));
         }
         self.checks_ended = self.checks_begun;
-        self.look_at_ms = cx.now.mono_ms() + ACROSS_MS.max(broken.reads as u64 / READ_A_MS);
+        let pause_ms = if self.has_new_schema { 0 } else { broken.reads as u64 / READ_A_MS };
+        self.look_at_ms = cx.now.mono_ms() + ACROSS_MS.max(pause_ms);
     }
 }

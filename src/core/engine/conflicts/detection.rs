@@ -10,6 +10,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::list::{Detection, Difference};
+use super::pace::Pace;
 use super::scans::Affected;
 use super::{Conflicts, Context, Documents, Finding, escalation};
 use crate::conflict::advice::suggest;
@@ -18,7 +19,7 @@ use crate::conflict::detect::{of_deletion, within};
 use crate::conflict::detector::Escalations;
 use crate::conflict::policy::Escalate;
 use crate::conflict::variables::{STEPS_MAX, Spent};
-use crate::conflict::{Conflict, Policy, knowledge};
+use crate::conflict::{Conflict, Policies, knowledge};
 use crate::document::Document;
 use crate::document::address::collection_of;
 use crate::document::collections::Property;
@@ -26,10 +27,15 @@ use crate::document::leftovers::LostEdits;
 use crate::engine::outbox::Outbox;
 use crate::engine::schemas::Schemas;
 use crate::engine::state::Deleted;
-use crate::engine::{Event, Mutant};
+use crate::engine::{Event, Mutant, Now};
 
 /// The cost of merging one byte of siblings, in steps. A step takes about 200 ns, so 1 MB takes about half a second.
 const STEPS_PER_BYTE: u64 = 2;
+/// The steps of expressions count this many times in a portion, which so ends after about 6 ms of them.
+const EXPRESSION_WEIGHT: u64 = 8;
+/// A start gives a collection its [share](Pace) this many times for the documents with siblings: about three seconds.
+/// The audit records the settled conflicts of further documents a second time.
+const SHARES_AT_START: usize = 64;
 
 impl Conflicts {
     /// Checks the documents that changed. This costs nothing if they have no siblings and no rule reads them.
@@ -69,6 +75,7 @@ impl Conflicts {
         if !due.is_empty() {
             self.detect_in_due(due, cx);
         }
+        self.list_counts(cx);
         self.copy_again(changed, cx);
         self.record_siblings(cx);
         self.ledger.count_overruled();
@@ -81,7 +88,10 @@ impl Conflicts {
         while !portion.is_full()
             && let Some(name) = due.next()
         {
-            portion.add(self.detect_in_document(&name, cx));
+            match self.pace.resume_us(collection_of(&name)) <= cx.now.mono_us {
+                true => portion.add(self.detect_in_document(&name, cx)),
+                false => drop(self.waiting.insert(name)),
+            }
         }
         self.waiting.extend(due);
     }
@@ -89,6 +99,7 @@ impl Conflicts {
     /// Queues the documents that are affected by a change of a schema or policy. They are checked later, in portions.
     pub(in crate::engine) fn queue_detection(&mut self, collection: Option<&str>, cx: &mut Context<'_>) {
         cx.schemas.count_rule_change();
+        self.violations.follow(cx.schemas);
         self.scans.start(Affected::Checked, collection);
         self.scans.start(Affected::Contested, collection);
         // The schema says which leftovers are heartbeats. A policy does not matter for them.
@@ -102,6 +113,7 @@ impl Conflicts {
         self.scan(cx);
         self.forget_reshaped_if_done(cx);
         self.note_rules(collection, cx);
+        self.hasten_check(cx.now);
     }
 
     fn forget_reshaped_if_done(&self, cx: &mut Context<'_>) {
@@ -110,7 +122,7 @@ impl Conflicts {
         }
     }
 
-    /// Checks all documents after a start.
+    /// Checks all documents after a start. What costly expressions leave undone follows in portions.
     pub(in crate::engine) fn detect_in_all(&mut self, cx: &mut Context<'_>) {
         cx.schemas.forget_reshaped();
         let renamed = cx.schemas.with_renames().iter().flat_map(|collection| cx.state.collection(collection));
@@ -118,23 +130,57 @@ impl Conflicts {
         let contested: Vec<Arc<str>> = cx.state.contested_from(Bound::Unbounded).chain(with_strays).cloned().collect();
         self.waiting.extend(contested);
         self.waiting.extend(cx.state.sift_leftovers(Deleted::BeforeStart));
+        for _ in 0..SHARES_AT_START {
+            self.detect_as_recorded(cx);
+        }
         collections_with_rules(cx.schemas).for_each(|name| self.scans.start(Affected::All, Some(name)));
         self.note_rules(None, cx);
-        while self.is_behind() {
+        self.detect_as_recorded(cx);
+    }
+
+    /// Checks the waiting documents until each collection has used one more share.
+    fn detect_as_recorded(&mut self, cx: &mut Context<'_>) {
+        self.pace = Pace::default();
+        while self.waiting_due_us(cx.now) <= cx.now.mono_us {
             self.detect_in_waiting(cx);
             // An earlier process has recorded these conflicts.
             self.findings.clear();
         }
     }
 
+    /// The time at which [`Conflicts::detect_in_waiting`] has work, in µs.
+    pub(in crate::engine) fn waiting_due_us(&self, now: Now) -> u64 {
+        match self.scans.is_empty() {
+            true if self.waiting.is_empty() => u64::MAX,
+            true => self.next_waiting(now).err().unwrap_or(0),
+            false => 0,
+        }
+    }
+
+    /// The first waiting document whose collection does not pause. Otherwise the time at which a pause ends, in µs.
+    fn next_waiting(&self, now: Now) -> Result<Arc<str>, u64> {
+        let (mut from, mut due_us) = (String::new(), u64::MAX);
+        while let Some(name) = self.waiting.range::<str, _>((Bound::Included(&*from), Bound::Unbounded)).next() {
+            let resume_us = self.pace.resume_us(collection_of(name));
+            if resume_us <= now.mono_us {
+                return Ok(name.clone());
+            }
+            // `0` is the character after `/`.
+            (from, due_us) = (format!("{}0", collection_of(name)), due_us.min(resume_us));
+        }
+        Err(due_us)
+    }
+
     /// Checks some of the waiting documents.
     pub(in crate::engine) fn detect_in_waiting(&mut self, cx: &mut Context<'_>) {
         self.scan(cx);
+        self.pace.forget_rested(cx.now);
         let mut read_anew = Vec::new();
         let mut portion = Portion::new(cx.config.limits.checked_at_once);
         while !portion.is_full()
-            && let Some(name) = self.waiting.pop_first()
+            && let Ok(name) = self.next_waiting(cx.now)
         {
+            self.waiting.remove(&name);
             let before = self.shown_for(&name);
             portion.add(self.detect_in_document(&name, cx));
             let is_reshaped = cx.schemas.reshaped().contains(collection_of(&name)) && cx.state.is_visible(&name);
@@ -142,6 +188,7 @@ impl Conflicts {
                 read_anew.push(name);
             }
         }
+        self.list_counts(cx);
         self.forget_reshaped_if_done(cx);
         // The new policy or schema changed the values that clients read.
         if !read_anew.is_empty() {
@@ -173,22 +220,42 @@ impl Conflicts {
             return 0;
         }
         self.waiting.remove(name);
-        let detection = self.reader(cx).detect_anew(name);
+        let mut detection = self.reader(cx).detect_anew(name);
         let steps = detection.steps;
+        self.pace.spend(collection_of(name), detection.expression_steps, cx.now);
+        let moves = self.violations.note(name, &mut detection.conflicts, cx.schemas);
+        self.waiting.extend(moves.promoted);
+        for (displaced, rule) in moves.displaced {
+            let difference = self.unlist(&displaced, &rule);
+            emit_difference(&difference, cx.out);
+            self.findings.push_back(Finding::Unlisted(difference.ended));
+        }
         cx.state.set_checked(name, !detection.is_empty());
         if !cx.config.planted(Mutant::IndexMissesResolution) {
             cx.state.touch_named(name);
         }
         let difference = self.put_within(name, detection);
-        if !difference.found.is_empty() || !difference.ended.is_empty() {
-            emit_difference(&difference, cx.out);
-            self.findings.push_back(Finding::Within(difference));
-        }
+        self.report_within(difference, cx);
         if self.reader(cx).has_unnoted_siblings(name) {
             self.record_unnoted_siblings(name, cx);
             self.ledger.count_overruled();
         }
         steps
+    }
+
+    fn report_within(&mut self, difference: Difference, cx: &mut Context<'_>) {
+        if !difference.found.is_empty() || !difference.ended.is_empty() {
+            emit_difference(&difference, cx.out);
+            self.findings.push_back(Finding::Within(difference));
+        }
+    }
+
+    /// Updates the conflicts that stand for the unlisted documents of a rule.
+    fn list_counts(&mut self, cx: &mut Context<'_>) {
+        while let Some((collection, counts)) = self.violations.next_counts() {
+            let difference = self.put_counts(collection, counts);
+            self.report_within(difference, cx);
+        }
     }
 
     /// A planted bug: treats the ops on these documents as applied, although they still wait for other ops.
@@ -210,7 +277,7 @@ impl<'a> Documents<'a> {
             && self.state.document(name).is_some_and(has)
     }
 
-    /// The conflicts within a document as it is now.
+    /// The conflicts within a document as it is now, also those that the list only counts.
     pub fn detect_conflicts(&self, name: &str) -> Vec<Arc<Conflict>> {
         self.detect_anew(name).conflicts
     }
@@ -238,7 +305,8 @@ impl<'a> Documents<'a> {
         let bytes = document.filter(|_| is_slow).map_or(0, Document::bytes) as u64;
         Detection {
             settlements,
-            steps: spent.steps() + STEPS_PER_BYTE * bytes,
+            steps: EXPRESSION_WEIGHT * spent.work() + STEPS_PER_BYTE * bytes,
+            expression_steps: spent.work(),
             conflicts: found.into_iter().map(Arc::new).collect(),
         }
     }
@@ -256,9 +324,8 @@ impl<'a> Documents<'a> {
         Detection { conflicts, steps: STEPS_PER_BYTE * document.live_bytes() as u64, ..Detection::default() }
     }
 
-    /// What a new policy would change in some documents after `after`. It takes precedence over the existing policies.
-    pub fn preview(&self, policy: &Policy, after: Option<&str>) -> PreviewSlice {
-        let policies = self.schemas.policies().with_first(policy.clone());
+    /// What other policies would change in some documents after `after`.
+    pub fn preview(&self, policies: &Policies, after: Option<&str>) -> PreviewSlice {
         let (mut slice, mut portion) = (PreviewSlice::default(), Portion::new(self.config.limits.checked_at_once));
         let names = self.conflicts.documents_from(after.map_or(Bound::Unbounded, Bound::Excluded));
         for name in names.filter(|name| !Property::System.holds_for(collection_of(name))) {
@@ -273,14 +340,15 @@ impl<'a> Documents<'a> {
                 continue;
             };
             let spent = Spent::default();
-            let settlements = detector.settle(name, &mut view, self.in_force(&policies, &spent));
+            let settlements = detector.settle(name, &mut view, self.in_force(policies, &spent));
             let mut then = within(name, &view, &settlements, &detector, &spent);
             suggest(self.schemas.advisor().map(Arc::as_ref), &mut then);
             let now = self.conflicts.of(name).iter();
             let pairs = now.filter_map(|now| Some((&**now, then.iter().find(|then| then.id == now.id)?)));
             let changed = pairs.filter(|(now, then)| now != then);
             slice.changed.extend(changed.map(|(now, then)| (now.clone(), then.clone())));
-            portion.add(spent.steps());
+            slice.steps += spent.work();
+            portion.add(EXPRESSION_WEIGHT * spent.work());
         }
         PreviewSlice { last: None, ..slice }
     }
@@ -293,6 +361,8 @@ pub struct PreviewSlice {
     pub changed: Vec<(Conflict, Conflict)>,
     /// The number of conflicts of fields in these documents.
     pub conflicts: usize,
+    /// The cost of the expressions for these documents.
+    pub steps: u64,
     /// The next slice begins after this document. `None` at the end.
     pub last: Option<Arc<str>>,
 }

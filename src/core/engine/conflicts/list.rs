@@ -7,7 +7,9 @@ use std::sync::Arc;
 use super::Documents;
 use super::across::Copying;
 use super::noted::Noted;
+use super::pace::Pace;
 use super::scans::Scans;
+use super::violations::Violations;
 use crate::conflict::detector::Settlement;
 use crate::conflict::{Conflict, Status, knowledge};
 use crate::crdt::FieldKind;
@@ -28,6 +30,10 @@ pub struct Conflicts {
     undecided: BTreeMap<Status, ById>,
     /// The result of checking each document that has siblings or broken rules.
     within: BTreeMap<Arc<str>, Detection>,
+    pub(super) violations: Violations,
+    /// The conflicts that stand for the unlisted documents of a rule, by collection.
+    counts: BTreeMap<Box<str>, Vec<Arc<Conflict>>>,
+    pub(super) pace: Pace,
     /// Conflicts across documents, by collection.
     across: BTreeMap<Box<str>, Vec<Arc<Conflict>>>,
     /// Documents that will be checked later, in portions. Documents wait here if many of them changed at once, or if a
@@ -39,6 +45,8 @@ pub struct Conflicts {
     pub(super) due: BTreeSet<Box<str>>,
     /// The time of the next check of rules across documents.
     pub(super) look_at_ms: u64,
+    /// The check after a change of a schema does not wait longer than usual, however costly the old rules were.
+    pub(super) has_new_schema: bool,
     pub(super) copying: Option<Copying>,
     /// The numbers of these checks so far. At most one is running.
     pub(super) checks_begun: u64,
@@ -69,6 +77,8 @@ pub(in crate::engine) struct Context<'a> {
 pub(in crate::engine) enum Finding {
     /// The conflicts within one document have changed.
     Within(Difference),
+    /// These documents still break their rules, but are only counted now.
+    Unlisted(Vec<Arc<Conflict>>),
     /// The rules over this collection were checked.
     Across(Box<str>, Difference),
     /// Concurrent values of this type were merged.
@@ -99,6 +109,8 @@ pub(super) struct Detection {
     pub settlements: Vec<Settlement>,
     /// The cost of checking the document.
     pub steps: u64,
+    /// The steps of the expressions in rules and policies.
+    pub expression_steps: u64,
     pub conflicts: Vec<Arc<Conflict>>,
 }
 
@@ -140,7 +152,12 @@ impl Conflicts {
     /// All conflicts, sorted by document. Conflicts across documents come last.
     pub fn iter(&self) -> impl Iterator<Item = &Conflict> {
         let across = self.across.values().flatten().map(|conflict| &**conflict);
-        self.within().chain(across)
+        self.within().chain(self.counts()).chain(across)
+    }
+
+    /// The conflicts that stand for the unlisted documents of a rule.
+    pub(in crate::engine) fn counts(&self) -> impl Iterator<Item = &Conflict> {
+        self.counts.values().flatten().map(|conflict| &**conflict)
     }
 
     /// All conflicts that concern a single document.
@@ -246,6 +263,24 @@ impl Conflicts {
             false => self.across.insert(collection, found.clone()),
         };
         self.reindex(before.unwrap_or_default(), found)
+    }
+
+    pub(super) fn put_counts(&mut self, collection: Box<str>, found: Vec<Arc<Conflict>>) -> Difference {
+        let before = match found.is_empty() {
+            true => self.counts.remove(&collection),
+            false => self.counts.insert(collection, found.clone()),
+        };
+        self.reindex(before.unwrap_or_default(), found)
+    }
+
+    /// Removes the conflict of a document with a rule.
+    pub(super) fn unlist(&mut self, document: &str, rule: &str) -> Difference {
+        let Some(detection) = self.within.get_mut(document) else { return Difference::default() };
+        let before = detection.conflicts.extract_if(.., |conflict| conflict.rule.as_deref() == Some(rule)).collect();
+        if detection.is_empty() {
+            self.within.remove(document);
+        }
+        self.reindex(before, Vec::new())
     }
 
     /// Collections that have conflicts across documents.

@@ -7,6 +7,8 @@
 //! | `noted` | reads the feed of changes |
 //! | `detection` | finds the conflicts of documents after a change |
 //! | `scans` | lists the documents that a new schema or policy affects |
+//! | `violations` | counts the documents that break a rule, and lists only the first ones |
+//! | `pace` | limits the time that expressions get |
 //! | `across` | checks rules over whole collections, from time to time |
 //! | `reading` | [`Documents`]: reads documents and resolves their conflicts |
 //! | [`escalation`] | acts on conflicts that wait for too long |
@@ -18,15 +20,20 @@ mod detection;
 pub mod escalation;
 mod list;
 mod noted;
+mod pace;
 mod reading;
+#[cfg(test)]
+mod rule_tests;
 mod scans;
 mod siblings;
 #[cfg(test)]
 mod tests;
+mod violations;
 pub(crate) mod vote;
 
 pub use detection::PreviewSlice;
 pub use list::{Conflicts, Progress};
 pub(super) use list::{Context, Difference, Finding};
 pub use reading::Documents;
+pub use violations::LISTED_PER_RULE_MAX;
 pub use vote::OUTCOME;

@@ -1,12 +1,13 @@
 //! Lists the current conflicts, the ledger of concurrent values, and the active policies. Shows the effect of another
 //! policy on the current conflicts.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_contract::{ConflictFilter, LedgerItem, NamedPolicy, PolicyChange, PolicyPreview};
 use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::conflict::policies::PREVIEWED;
-use folkmoot_core::conflict::{Conflict, Policy};
+use folkmoot_core::conflict::{Conflict, Policies, Policy};
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, path};
 use folkmoot_core::history::ledger::{Entry, LedgerOutcome};
@@ -79,12 +80,22 @@ impl Conflicts {
         self.node.inner.replica.read().schemas().policies().rules_beside(policy)
     }
 
+    /// The active policies, with this one in its place. They are parsed without the replica's lock.
+    pub(crate) fn policies_with(&self, name: &str, policy: Policy) -> Policies {
+        let mut all = Policies::default();
+        all.members = self.node.inner.replica.read().schemas().policies().members;
+        self.policies().into_iter().for_each(|active| all.put(&active.name, active.definition));
+        all.put(name, policy);
+        all
+    }
+
     /// Shows what would change if `policy` had the highest priority. Lists the current conflicts that would get a
     /// different rule, resolver, value or status. `after` and `limit` select the page.
     pub fn preview(&self, policy: Policy, after: Option<&str>, limit: usize) -> PolicyPreview {
         let versions: Vec<String> = self.policies().iter().map(|it| format!("{}@{}/", it.name, it.version)).collect();
-        let read = |after: Option<&str>| self.node.inner.replica.read().documents().preview(&policy, after);
-        let (mut changed, mut of) = (Vec::new(), 0);
+        let policies = self.policies_with("", policy);
+        let read = |after: Option<&str>| self.node.inner.replica.read().documents().preview(&policies, after);
+        let (mut changed, mut count, mut of) = (BTreeMap::new(), 0, 0);
         for slice in std::iter::successors(Some(read(None)), |slice| Some(read(Some(slice.last.as_ref()?)))) {
             of += slice.conflicts;
             for (now, mut then) in slice.changed {
@@ -92,15 +103,20 @@ impl Conflicts {
                 if let (Some(to), Some(_)) = (now.escalated, then.escalate) {
                     then.escalate(to);
                 }
-                if differ(&now, &then, &versions) {
-                    changed.push((now, then));
+                if !differ(&now, &then, &versions) {
+                    continue;
+                }
+                count += 1;
+                if after.is_none_or(|after| now.id.as_str() > after) {
+                    changed.insert(now.id.clone(), (now, then));
+                }
+                // One more than the page tells that there is a next page.
+                if changed.len() > limit.saturating_add(1) {
+                    changed.pop_last();
                 }
             }
         }
-        changed.sort_by(|(a, _), (b, _)| a.id.cmp(&b.id));
-        let count = changed.len() as u64;
-        let later = changed.into_iter().filter(|(now, _)| after.is_none_or(|after| now.id.as_str() > after));
-        let (changed, next) = page(later, limit, |(now, _)| &now.id);
+        let (changed, next) = page(changed.into_values(), limit, |(now, _)| &now.id);
         let change = |(now, mut then): (Conflict, Conflict)| {
             // The previewed policy has no name, so its rules are named `@version/rule`.
             let unnamed = then.policy.as_mut().filter(|policy| policy.starts_with('@'));

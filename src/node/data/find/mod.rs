@@ -29,4 +29,4 @@ pub(crate) use defaults::{WithDefaults, WithFormerNames};
 pub use folkmoot_fleet::vector::VectorError;
 pub use nearest::Nearest;
 pub use request::{FindError, Found, Paging, Query, check_filter};
-pub(crate) use turns::Searches;
+pub(crate) use turns::{Searches, Turn};

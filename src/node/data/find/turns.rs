@@ -72,7 +72,7 @@ pub(crate) struct Turn {
 
 impl Turn {
     /// Fails if the search must stop. Blocks if the turn is over, so never call this while you hold a lock.
-    pub(super) fn check(&self) -> Result<(), FindError> {
+    pub(in crate::data) fn check(&self) -> Result<(), FindError> {
         if self.is_stopped.load(Ordering::Relaxed) {
             return Err(FindError::Stopped);
         }
@@ -144,7 +144,7 @@ impl<R> Drop for Run<R> {
 
 impl DataNode {
     /// Runs a search on a thread that may block. `work` must call [`Turn::check`] often.
-    pub(super) async fn on_thread<R: Send + 'static>(
+    pub(in crate::data) async fn on_thread<R: Send + 'static>(
         &self,
         work: impl FnOnce(&DataNode, &Turn) -> Result<R, FindError> + Send + 'static,
     ) -> Result<R, FindError> {

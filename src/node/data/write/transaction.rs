@@ -8,7 +8,7 @@ use super::apply::{Applied, Transaction};
 use super::{DocumentWrite, Durability, IfMatch, Missing, Origin, WriteBody, WriteError, WriteId};
 #[cfg(doc)]
 use crate::Node;
-use crate::data::DataNode;
+use crate::data::{DataNode, effect};
 use crate::{DecideError, Decided, ResolvedDocument, SessionToken};
 
 /// The maximum number of attempts to change a document that other writers on this node keep changing.
@@ -40,6 +40,15 @@ impl DataNode {
         self.write_as(Origin::Client, writes, durability)
     }
 
+    /// See [`Node::write_forced`].
+    pub(crate) async fn write_forced(
+        &self,
+        writes: Vec<DocumentWrite>,
+        durability: Durability,
+    ) -> Result<Receipt, WriteError> {
+        self.write_as(Origin::Forced, writes, durability).await
+    }
+
     /// Checks and applies the writes as one transaction, and waits for `durability`.
     pub(in crate::data) async fn write_as(
         &self,
@@ -48,6 +57,9 @@ impl DataNode {
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
         self.check_request(origin, &writes)?;
+        if origin == Origin::Client && writes.iter().any(|write| effect::is_checked(write.address.collection())) {
+            Box::pin(self.check_effects(&writes)).await?;
+        }
         if durability == Durability::Quorum {
             let [write] = &writes[..] else {
                 return Err(DecideError::Invalid("a quorum decides about one document at a time".to_owned()).into());

@@ -42,6 +42,9 @@ limits! {
     CatchUp "catch_up": "bytes of memory for a catch-up",
         "this node cannot catch up, and tries again every 10 minutes",
         "Restart the node with more memory or a higher `memory_budget`, or delete documents at another member";
+    Indexes "indexes": "bytes of memory for indexes",
+        "this node does not build an index after a start or a change of its schema, so searches are slow",
+        "Remove indexes from the schemas, or restart the node with more memory and check the setting `memory_budget`";
     OpenFiles "open_files": "open files",
         "connections and writes fail",
         "Raise the limit of open files, for example with LimitNOFILE, and restart the node";

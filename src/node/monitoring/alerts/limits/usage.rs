@@ -163,6 +163,9 @@ fn of_replica(replica: &Replica, counts: &Counts) -> Vec<Usage> {
         // No policy has an empty name.
         Limit::PolicyRules.at(replica.schemas().policies().rules_beside(""), ENFORCED_MAX),
     ];
+    let (used, max) = replica.indexes().bytes(replica.config(), state);
+    all.push(Limit::Indexes.at(used, max));
+    all.extend(replica.indexes().given_up().map(|collection| Limit::Indexes.at(max, max).of(collection)));
     for (collection, own) in &sizes {
         let read = replica.schemas().of(collection).0.rules.iter().filter_map(|rule| match &rule.over {
             Some(over) => Some(size(&over.collection).max(*own)),

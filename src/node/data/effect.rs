@@ -1,0 +1,325 @@
+//! Finds out what a new schema or policy would do to the documents that exist. A definition reaches every node within
+//! a second, so a write of one is refused if it would delete documents or affect many of them, unless it is forced.
+//!
+//! The check runs like a search: on a thread of its own, and with the replica's lock for a few documents at a time.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use folkmoot_contract::SchemaEffect;
+use folkmoot_core::conflict::detect::RuleCheck;
+use folkmoot_core::conflict::variables::Spent;
+use folkmoot_core::conflict::{Conflict, ConflictDetector, Policy, parse_policy};
+use folkmoot_core::document::rule::Rule;
+use folkmoot_core::document::{Address, Document, DocumentView, Schema, builtin};
+use folkmoot_core::engine::schemas::{COLLECTION as SCHEMAS, DEFINITION, POLICIES};
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::write::DefinitionError;
+use serde_json::{Map, Value as Json};
+
+use super::find::{FindError, Turn};
+use super::reserved::Plain;
+use super::schemas::Trial;
+use crate::WriteError;
+use crate::data::DataNode;
+
+/// More documents or conflicts than this are many. The alert `conflict_backlog` begins at the same number.
+const FEW: u64 = 10;
+const EXAMPLES: usize = 3;
+/// The check of expressions ends after this many steps, which take about three seconds. They cover 300,000 documents
+/// with one ordinary rule. A mistake that affects many documents nearly always shows in those.
+const STEPS_MAX: u64 = 1 << 24;
+/// The check of expressions also ends after this time, so that the client still waits for the answer.
+const TIME_MAX: Duration = Duration::from_secs(20);
+/// If the steps end before this many documents, each takes over a millisecond, and the check proves little.
+const CHECKED_MIN: u64 = 3_000;
+/// The number of documents whose ages are read while writers wait.
+const AGES_AT_ONCE: usize = 256;
+
+/// The documents or conflicts that a change affects in one way.
+#[derive(Default)]
+struct Affected {
+    count: u64,
+    examples: Vec<String>,
+}
+
+/// How far the check of expressions has come.
+struct Progress {
+    deadline: Instant,
+    steps: u64,
+    checked: u64,
+    /// True if the check has left something out.
+    is_partial: bool,
+}
+
+/// True if a write to this collection needs [`DataNode::check_effect`].
+pub(super) fn is_checked(collection: &str) -> bool {
+    matches!(collection, SCHEMAS | POLICIES)
+}
+
+impl DataNode {
+    /// Refuses a schema or a policy that needs force. `index` is the place of the write in its transaction.
+    pub(super) async fn check_effect(
+        &self,
+        index: usize,
+        address: &Address,
+        write: Plain<'_>,
+    ) -> Result<(), WriteError> {
+        let Plain::Whole(fields) = write else { return Ok(()) };
+        let Some(text) = fields.get(DEFINITION).filter(|_| is_checked(address.collection())).map(Json::to_string)
+        else {
+            return Ok(());
+        };
+        let (findings, command) = if address.collection() == SCHEMAS {
+            let Ok(schema) = Schema::from_json(&text) else { return Ok(()) };
+            let effect = self.schema_effect(address.id(), schema).await?;
+            (if effect.needs_force { effect.findings } else { Vec::new() }, "schema put")
+        } else {
+            let (Ok(policy), name) = (parse_policy(&text), address.id().to_owned()) else { return Ok(()) };
+            (self.run_check(move |node, turn| of_policy(node, turn, &name, policy)).await?, "conflicts policy put")
+        };
+        if findings.is_empty() {
+            return Ok(());
+        }
+        let text = format!("is refused. {}. If you want this, use `folkmoot {command} --force`", findings.join(". "));
+        Err(WriteError::Definition { index, address: address.clone(), error: DefinitionError::NeedsForce(text) })
+    }
+
+    pub(super) async fn schema_effect(&self, collection: &str, schema: Schema) -> Result<SchemaEffect, WriteError> {
+        if schema.rules.is_empty() && !schema.ttl_delete {
+            return Ok(SchemaEffect::default());
+        }
+        let collection = collection.to_owned();
+        self.run_check(move |node, turn| of_schema(node, turn, &collection, schema)).await
+    }
+
+    async fn run_check<R: Send + 'static>(
+        &self,
+        check: impl FnOnce(&DataNode, &Turn) -> Result<R, FindError> + Send + 'static,
+    ) -> Result<R, WriteError> {
+        let checked = self.on_thread(check).await;
+        self.check_intact()?;
+        checked.map_err(|_| WriteError::ShuttingDown)
+    }
+}
+
+fn of_schema(node: &DataNode, turn: &Turn, collection: &str, schema: Schema) -> Result<SchemaEffect, FindError> {
+    let (active, schema) = (node.schema_of(collection), builtin::in_force(collection, schema));
+    let all = node.look(|replica| replica.state().collections().find(|(name, _)| *name == collection).map(|it| it.1));
+    let (all, mut findings) = (all.unwrap_or(0), Vec::new());
+    let deleted = deleted(node, turn, collection, &active, &schema)?;
+    if deleted.count > 0 {
+        let ttl_ms = schema.fields.values().filter_map(|field| field.ttl_ms).max().unwrap_or(0);
+        findings.push(format!(
+            "It would delete {} of {all} documents at once, such as {}, because they are older than `ttl_ms`. That is \
+             in milliseconds, so {ttl_ms} means {:#}",
+            deleted.count,
+            deleted.examples.join(", "),
+            jiff::SignedDuration::from_millis(ttl_ms.try_into().unwrap_or(i64::MAX))
+        ));
+    }
+    // New names and defaults can also break the rules that stay.
+    let is_new = |rule: &&Rule| !active.rules.contains(rule);
+    let is_within = |rule: &&Rule| rule.over.is_none() && rule.exclusive.is_none();
+    let with = |rules: Vec<Rule>| {
+        let mut schema = schema.clone();
+        schema.rules = rules;
+        schema
+    };
+    let within = schema.rules.iter().filter(is_within).filter(|rule| is_new(rule) || !schema.has_shape_of(&active));
+    let across = schema.rules.iter().filter(|rule| !is_within(rule) && is_new(rule));
+    let (within, across) = (with(within.cloned().collect()), with(across.cloned().collect()));
+    let (mut broken, mut progress) = (Affected::default(), Progress::new());
+    check_across(node, turn, collection, across, &mut broken)?;
+    check_within(node, turn, collection, within, &mut broken, &mut progress)?;
+    if broken.count > 0 {
+        let of = if progress.is_partial { format!("the first {}", progress.checked) } else { all.to_string() };
+        let count = broken.count.min(all as u64);
+        findings.push(format!("{count} of {of} documents would break a rule: {}", broken.examples.join("; ")));
+    }
+    let is_slow = progress.is_slow();
+    findings.extend(is_slow.then(|| progress.slowness("documents")));
+    let needs_force = deleted.count > 0 || broken.count > FEW || is_slow;
+    Ok(SchemaEffect { deleted: deleted.count, broken: broken.count.min(all as u64), findings, needs_force })
+}
+
+/// The documents that have expired by the new schema, but not by the active one.
+fn deleted(
+    node: &DataNode,
+    turn: &Turn,
+    collection: &str,
+    active: &Schema,
+    new: &Schema,
+) -> Result<Affected, FindError> {
+    let (mut deleted, mut after) = (Affected::default(), None::<Arc<str>>);
+    let (old, new, prefix) = (times_to_live(active), times_to_live(new), format!("{collection}/"));
+    if new.is_empty() || new == old {
+        return Ok(deleted);
+    }
+    loop {
+        turn.check()?;
+        let (now, replica, from) = (node.now(), node.inner.replica.read(), after.take());
+        for (name, document) in replica.state().visible(&prefix, from.as_deref()).take(AGES_AT_ONCE) {
+            if has_expired(&replica, document, &new, now) && !has_expired(&replica, document, &old, now) {
+                deleted.add(|| name.to_string());
+            }
+            after = Some(name.clone());
+        }
+        if after.is_none() {
+            return Ok(deleted);
+        }
+    }
+}
+
+/// The names of the fields whose expiry deletes a document, each with its `ttl_ms`.
+pub(super) fn times_to_live(schema: &Schema) -> Vec<(&str, u64)> {
+    let names = schema.fields.keys().filter(|_| schema.ttl_delete).flat_map(|field| schema.names(field));
+    names.filter_map(|name| Some((name, schema.field(name)?.ttl_ms?))).collect()
+}
+
+/// This uses the highest known age, also that by the stamps. The deletion waits for proof, so it can come later.
+fn has_expired(replica: &Replica, document: &Document, times_to_live: &[(&str, u64)], now: Now) -> bool {
+    let is_over = |(field, ttl_ms): &(&str, u64)| Some(replica.arrivals().age_ms(document, field, now)? > *ttl_ms);
+    times_to_live.iter().filter_map(is_over).reduce(|a, b| a && b) == Some(true)
+}
+
+fn check_within(
+    node: &DataNode,
+    turn: &Turn,
+    collection: &str,
+    schema: Schema,
+    broken: &mut Affected,
+    progress: &mut Progress,
+) -> Result<(), FindError> {
+    if schema.rules.is_empty() {
+        return Ok(());
+    }
+    let (new, active) =
+        (Trial::new(collection, schema), Trial::new(collection, Schema::clone(&node.schema_of(collection))));
+    for (id, resolved) in node.documents(collection, None) {
+        turn.check()?;
+        if progress.must_end() {
+            break;
+        }
+        let (name, spent, fields) = (format!("{collection}/{id}"), Spent::default(), written(resolved.view));
+        let mut found = new.broken(&name, fields.clone(), &spent);
+        if !found.is_empty() {
+            let before = active.broken(&name, fields, &Spent::default());
+            found.retain(|conflict| before.iter().all(|old| old.id != conflict.id));
+        }
+        found.first().into_iter().for_each(|conflict| broken.add(|| violation(conflict)));
+        (progress.steps, progress.checked) = (progress.steps + spent.work(), progress.checked + 1);
+    }
+    Ok(())
+}
+
+fn check_across(
+    node: &DataNode,
+    turn: &Turn,
+    collection: &str,
+    schema: Schema,
+    broken: &mut Affected,
+) -> Result<(), FindError> {
+    if schema.rules.is_empty() {
+        return Ok(());
+    }
+    let detector = Arc::new(ConflictDetector::of(&Arc::new(schema.clone())));
+    let (mut check, trial) = (RuleCheck::new([(collection.into(), detector)].into()), Trial::new(collection, schema));
+    for read in Vec::from_iter(check.collections().map(str::to_owned)) {
+        for (id, resolved) in node.documents(&read, None) {
+            turn.check()?;
+            if !check.has_room(&read) {
+                break;
+            }
+            let fields =
+                if read == collection { trial.shown(written(resolved.view)) } else { Some(resolved.view.fields) };
+            check.copy(&format!("{read}/{id}"), fields);
+        }
+    }
+    let found = check.run();
+    let conflicts = found.by_collection.iter().flat_map(|(_, conflicts)| conflicts);
+    broken.examples.extend(conflicts.take(EXAMPLES).map(|conflict| violation(conflict)));
+    broken.count += found.documents as u64;
+    Ok(())
+}
+
+/// The fields without the defaults of the active schema.
+fn written(DocumentView { mut fields, defaulted, .. }: DocumentView) -> Map<String, Json> {
+    defaulted.iter().for_each(|field| drop(fields.remove(field)));
+    fields
+}
+
+fn violation(Conflict { document, rule, cause, .. }: &Conflict) -> String {
+    let (rule, cause) = (rule.as_deref().unwrap_or_default(), cause.as_deref().unwrap_or_default());
+    format!("{document} breaks `{rule}` ({})", shortened(cause))
+}
+
+fn shortened(text: &str) -> String {
+    const SHOWN_MAX: usize = 160;
+    text.char_indices().nth(SHOWN_MAX).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
+}
+
+/// The reasons to refuse a policy.
+fn of_policy(node: &DataNode, turn: &Turn, name: &str, policy: Policy) -> Result<Vec<String>, FindError> {
+    let policies = node.conflicts().policies_with(name, policy);
+    let (mut changed, mut progress, mut after) = (Affected::default(), Progress::new(), None::<Arc<str>>);
+    loop {
+        turn.check()?;
+        let slice = node.inner.replica.read().documents().preview(&policies, after.as_deref());
+        for (now, then) in slice.changed.iter().filter(|(now, then)| matters(now, then)) {
+            let shown =
+                |it: &Conflict| format!("{} ({})", shortened(&Json::from(it.value.clone()).to_string()), it.status);
+            let field = now.field.as_deref().unwrap_or_default();
+            changed.add(|| format!("`{field}` of {} from {} to {}", now.document, shown(now), shown(then)));
+        }
+        (progress.steps, progress.checked) = (progress.steps + slice.steps, progress.checked + slice.conflicts as u64);
+        after = slice.last;
+        if after.is_none() || progress.must_end() {
+            break;
+        }
+    }
+    let (Affected { count, examples }, first) = (changed, if progress.is_partial { "the first " } else { "" });
+    let many = (count > FEW).then(|| {
+        format!(
+            "{count} of {first}{} conflicts would show another value, begin to wait, or be escalated: {}",
+            progress.checked,
+            examples.join("; ")
+        )
+    });
+    Ok(many.into_iter().chain(progress.is_slow().then(|| progress.slowness("conflicts"))).collect())
+}
+
+/// True if readers or writers would notice the difference.
+fn matters(now: &Conflict, then: &Conflict) -> bool {
+    now.value != then.value
+        || then.status.waits() && !now.status.waits()
+        || then.escalate.is_some() && then.escalate != now.escalate
+}
+
+impl Affected {
+    fn add(&mut self, example: impl FnOnce() -> String) {
+        self.count += 1;
+        self.examples.extend((self.examples.len() < EXAMPLES).then(example));
+    }
+}
+
+impl Progress {
+    fn new() -> Self {
+        Self { deadline: Instant::now() + TIME_MAX, steps: 0, checked: 0, is_partial: false }
+    }
+
+    /// Call this only if there is more to check.
+    fn must_end(&mut self) -> bool {
+        self.is_partial = self.steps >= STEPS_MAX || Instant::now() >= self.deadline;
+        self.is_partial
+    }
+
+    fn is_slow(&self) -> bool {
+        self.is_partial && self.checked < CHECKED_MIN
+    }
+
+    fn slowness(&self, what: &str) -> String {
+        format!("Its expressions are so slow that only {} {what} could be checked", self.checked)
+    }
+}

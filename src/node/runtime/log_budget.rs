@@ -1,0 +1,24 @@
+//! Limits the log lines of one kind. One rule can cause thousands, which would bury all other lines.
+
+use std::time::Duration;
+
+const LINES_PER_MINUTE: u64 = 100;
+
+/// The lines of the current minute.
+#[derive(Debug, Default)]
+pub(crate) struct LogBudget {
+    minute: u64,
+    lines: u64,
+}
+
+impl LogBudget {
+    /// True if one more line may be logged. For the first line too many, it logs `notice` instead.
+    pub fn take(&mut self, uptime: Duration, notice: &str) -> bool {
+        let minute = uptime.as_secs() / 60;
+        *self = Self { minute, lines: if self.minute == minute { self.lines + 1 } else { 1 } };
+        if self.lines == LINES_PER_MINUTE + 1 {
+            tracing::warn!("{notice}");
+        }
+        self.lines <= LINES_PER_MINUTE
+    }
+}
