@@ -189,7 +189,7 @@ def largest_schema():
     fields = {f"f{n}": dict(field) for n in range(1_024)}
     for n in range(256):
         fields[f"f{n}"]["renamed_from"] = [f"old{n}"]
-    for n in range(8):
+    for n in range(2):
         fields[f"f{n}"]["default"] = "x" * 3_990
     force("schemas/items", {"fields": fields}, is_refused=False)
     keeps_working()

@@ -22,16 +22,16 @@ use crate::data::DataNode;
 use crate::data::effect::times_to_live;
 use crate::{CollectionError, DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 
-/// The maximum size of all expressions of a schema or a policy. Each node stands still while it parses them, which takes
-/// about 10 µs for each byte.
+/// The maximum size of all expressions of a schema or a policy. Each node stands still while it parses them, which
+/// takes about 10 µs for each byte.
 const EXPRESSIONS_BYTES_MAX: usize = 16 << 10;
-/// The maximum number of former names in a schema. Each read looks for cells under all of them, in 0.1 µs for each.
+/// The maximum number of former names in a schema. Each read looks for cells under all of them, 0.1 µs each.
 const FORMER_NAMES_MAX: usize = 256;
-/// The maximum size of all defaults of a schema. Each read copies them, so they take 32 MiB in a list of 1,000 documents.
-const DEFAULTS_BYTES_MAX: usize = 32 << 10;
+/// The maximum size of all defaults of a schema. Each read copies them, so they take 8 MiB in a list of 1,000 documents.
+const DEFAULTS_BYTES_MAX: usize = 8 << 10;
 /// The memory for a field of a read document, apart from its name and its value.
 const FIELD_BYTES: usize = 64;
-/// The maximum size of the mark of an expired document. It has the name of each field with `ttl_ms`, and nine more bytes.
+/// The maximum size of the mark of an expired document. It has the name of each field with `ttl_ms`, plus 9 bytes.
 const MARK_BYTES_MAX: usize = 512;
 
 /// The schemas of the collections. A schema gives each field a type, which decides how concurrent writes merge.

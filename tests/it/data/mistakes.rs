@@ -9,7 +9,7 @@ use crate::harness::conflict::{ConflictCluster, WEST, next_millisecond};
 use crate::harness::{Cluster, Http, LIMIT, eventually, program_path, run_with_input};
 
 const MISSPELLED: &str = r#"{"rules": [{"name": "positive", "check": "doc.sise > 0"}]}"#;
-const TOO_SHORT: &str = r#"{"ttl_delete": true, "fields": {"size": {"type": "lww", "ttl_ms": 1}}}"#;
+const TOO_SHORT: &str = r#"{"ttl_delete": true, "fields": {"size": {"type": "lww", "ttl_ms": 86400}}}"#;
 const SHARED: &str = r#"{"rules": [{"name": "unique", "exclusive": "size"}]}"#;
 
 async fn load(http: &Http, count: usize) {
@@ -30,7 +30,7 @@ async fn each_way_to_write_a_schema_refuses_one_that_deletes_documents_or_breaks
     for (text, effect) in [
         (MISSPELLED, "11 of 11 documents would break a rule: items/00 breaks `positive`"),
         (SHARED, "11 of 11 documents would break a rule: items/00 breaks `unique`"),
-        (TOO_SHORT, "delete 11 of 11 documents at once, such as items/00, items/01, items/02"),
+        (TOO_SHORT, "delete 11 of 11 documents at once or within 15 minutes, such as items/00, items/01, items/02"),
     ] {
         let definition: Value = serde_json::from_str(text).unwrap();
         let document = json!({ "collection": "schemas", "id": "items", "fields": { "definition": definition } });
@@ -84,7 +84,7 @@ async fn an_embedded_node_takes_such_a_schema_only_by_force() {
 async fn a_schema_that_would_make_each_read_or_expiry_costly_is_not_valid() {
     let cluster = Cluster::start(1).await;
     for (field, cause) in [
-        (json!({ "type": "lww", "default": "x".repeat(1_000) }), "the defaults take more than 32 KiB"),
+        (json!({ "type": "lww", "default": "x".repeat(1_000) }), "the defaults take more than 8 KiB"),
         (json!({ "type": "contested", "resolver": "expr", "expr": "1".repeat(200) }), "have 20000 bytes together"),
         (json!({ "type": "lww", "renamed_from": ["a#", "b#", "c#"] }), "more than 256 former names"),
         (json!({ "type": "lww", "ttl_ms": 1_000 }), "too many fields have `ttl_ms`"),
