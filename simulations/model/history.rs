@@ -164,12 +164,17 @@ impl Fact {
 
     /// "An edit belongs to the document that its node showed." True if none of these creations made that document.
     pub fn is_lost(&self, creations: Writes) -> bool {
-        self.creations.0 & creations.0 == 0
+        self.creations.0 & creations.0 == 0 && !self.counts_anywhere()
+    }
+
+    /// "An increment belongs to the name of the document."
+    pub fn counts_anywhere(&self) -> bool {
+        matches!(self.what, What::Increment(_) | What::Start { shape: Shape::Counter, .. })
     }
 
     /// "If more than four nodes have created it, an edit can lose against a deletion that has seen four."
     pub fn may_be_lost(&self, creations: Writes) -> bool {
-        !self.is_lost(creations) && (self.creations.0 & !creations.0).count_ones() >= 4
+        !self.is_lost(creations) && !self.counts_anywhere() && (self.creations.0 & !creations.0).count_ones() >= 4
     }
 
     pub fn is_removal(&self) -> bool {

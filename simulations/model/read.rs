@@ -36,7 +36,7 @@ impl<'a> Reader<'a> {
         // "If the deletion has seen only some of the creations, edits of a field that build on each other can share
         // their fate."
         let mut lost = self.all().filter(|fact| fact.is_live(self.seen) && fact.is_lost(creations));
-        if lost.any(|lost| live.iter().any(|it| !it.is_concurrent(lost)))
+        if lost.any(|lost| live.iter().any(|it| !it.is_concurrent(lost) && !it.counts_anywhere()))
             || live.iter().any(|it| it.may_be_lost(creations))
         {
             return vec![Outcome { pattern: Pattern::Unspecified, siblings: Siblings::AtLeast(Vec::new()) }];

@@ -278,7 +278,7 @@ impl<'a> Writer<'a> {
             Kind::Gset if items(limit).iter().any(|it| !items(Some(value)).contains(it)) => return Err(Refused),
             Kind::Max | Kind::Min if if kind == Kind::Max { is_less } else { is_more } => {
                 if let (Naming::Put, Some(limit)) = (naming, limit) {
-                    self.write_value(field, key, limit);
+                    self.put_beside(field, key, value, limit);
                 } else if key.is_some() {
                     self.state(field.name, None, What::Touch(Shape::Map));
                 }
@@ -301,6 +301,21 @@ impl<'a> Writer<'a> {
             }
         }
         Ok(())
+    }
+
+    /// "A plain put stores its own value beside the better one", unless that is older than the schema.
+    fn put_beside(&mut self, field: &Field, key: Option<&str>, value: &Json, best: &Json) {
+        let kind = kind_at(field, key);
+        let is_best = |fact: &Fact| {
+            fact.key.as_deref() == key && fact.version().is_some_and(|it| it.kind == kind && it.value == *best)
+        };
+        if !self.reader(field).live().into_iter().any(is_best) {
+            return self.write_value(field, key, best);
+        }
+        self.end(|fact| is_at(fact, field, key) && !is_best(fact));
+        let knows_default = field.default.is_some();
+        let version = Version { value: value.clone(), parents: Vec::new(), first_base: None, kind, knows_default };
+        self.state(field.name, key, What::Value(version));
     }
 
     fn write_value(&mut self, field: &Field, key: Option<&str>, value: &Json) {

@@ -171,7 +171,7 @@ impl<'a> Tree<'a> {
             let touched = || b.nodes.iter().chain(b.removed.iter().filter_map(|id| nodes.get(id).copied()));
             a.nodes.iter().flat_map(upwards).any(|node| touched().any(|other| share_slot(node, other)))
         };
-        let mut concurrent = pairs.filter(|(a, b)| !has_seen(*a, b.0) && !has_seen(*b, a.0));
+        let mut concurrent = pairs.clone().filter(|(a, b)| !has_seen(*a, b.0) && !has_seen(*b, a.0));
         if self.is_text || open.is_empty() || !concurrent.any(|(a, b)| meet(a.1, b.1)) {
             return Siblings::Exactly(Vec::new());
         }
@@ -181,6 +181,12 @@ impl<'a> Tree<'a> {
             values.is_some_and(|all| all.len() == 1 && all[0].id == node.id)
         };
         let wrote = |edit: &Edit, node: &Node| edit.nodes.iter().any(|it| it.id == node.id);
+        // A value may have lost earlier, against a value that is replaced now. A writer who saw both ended that conflict.
+        let may_have_lost = |node: &Node| {
+            let rivals = pairs.clone().filter(|(a, b)| wrote(a.1, node) && !has_seen(*a, b.0) && !has_seen(*b, a.0));
+            let mut rivals = rivals.filter(|(_, b)| b.1.nodes.iter().any(|it| share_slot(it, node)));
+            rivals.any(|(a, b)| all().any(|it| has_seen(it, a.0) && has_seen(it, b.0)))
+        };
         let has_loss = self.slots.values().flat_map(BTreeMap::values).any(|values| {
             let [x, y] = values[..] else { return false };
             let is_only_writer = |node: &Node| self.edits.iter().filter(|edit| wrote(edit, node)).count() == 1;
@@ -190,6 +196,8 @@ impl<'a> Tree<'a> {
                 && x.value != y.value
                 && is_only_writer(x)
                 && is_only_writer(y)
+                && !may_have_lost(x)
+                && !may_have_lost(y)
                 && upwards(x).skip(1).all(is_shown)
                 && open.iter().any(|(a, b)| wrote(a.1, x) && wrote(b.1, y))
                 && all().filter(|(_, edit)| edit.nodes.iter().any(|it| share_slot(it, x))).count() <= 3

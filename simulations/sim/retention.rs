@@ -121,7 +121,7 @@ impl Retention {
 
     /// A client has made these writes. `dot` is their last op.
     pub(super) fn on_written(&mut self, host: usize, writes: &[(Address, Write)], dot: GlobalDot, replica: &Replica) {
-        self.tallies.on_written(writes, dot, replica);
+        self.tallies.on_written(writes, dot);
         for (address, _) in writes.iter().filter(|(address, _)| address.collection() == SESSIONS) {
             let renewed = replica.state().document(address.as_str()).into_iter().flat_map(creations);
             let renewals = renewed.map(|creation| Renewal { host, dot, creation });

@@ -2,6 +2,8 @@
 
 use folkmoot_core::crdt::Value;
 use folkmoot_core::document::Address;
+use folkmoot_core::document::decided::OWNERS;
+use folkmoot_core::engine::consensus::owners;
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{
     Decision, DecisionError, Fields, FieldsChange, FieldsOutcome, FieldsVerdict, QuorumError, QuorumReply,
@@ -12,6 +14,9 @@ use serde_json::{Map, Value as Json};
 use super::host::Host;
 use super::leases::{Grant, not_held};
 use super::write::Reserved;
+
+/// A decision is tried again only if another node has just decided for its own creation of the document.
+const OWNER_TRIES_MAX: usize = 64;
 
 /// The result of a decision about a document.
 #[derive(Debug, Clone, PartialEq)]
@@ -116,7 +121,7 @@ pub async fn decide_ahead<H: Host>(
         DecisionError::Invalid(why) => DecideError::Invalid(why),
     })?;
     let asked = host.clock();
-    let FieldsVerdict { outcome, guard } = ask_fields(host, address, change).await?;
+    let FieldsVerdict { outcome, guard } = ask_as_owner(host, address, &change).await?;
     let holder = || guard.lock.held.as_ref().map_or_else(String::new, |held| held.holder.clone());
     let (address, now) = (address.clone(), guard.lock.token);
     match outcome {
@@ -125,7 +130,7 @@ pub async fn decide_ahead<H: Host>(
                 clock: guard.lock.handover.writes.clone(),
                 ..Grant::new(address.as_str(), &take.holder, now, asked + take.lease)
             });
-            Ok(Decided { version: guard.fields.version, fields: fields_of(&guard.fields), grant })
+            Ok(Decided { version: guard.fields.version, fields: fields_of(host, &address, &guard.fields), grant })
         }
         FieldsOutcome::Held => Err(DecideError::Held { address, holder: holder(), token: now }),
         FieldsOutcome::NotHolder => {
@@ -140,7 +145,7 @@ pub async fn decide_ahead<H: Host>(
 /// Asks a quorum for the decided fields of a document. Later reads at this node show this state or a newer one.
 pub async fn read_decided<H: Host>(host: &H, address: &Address) -> Result<Decided<H::Time>, DecideError> {
     let guard = ask_fields(host, address, FieldsChange::read(RequestId(0))).await?.guard;
-    Ok(Decided { version: guard.fields.version, fields: fields_of(&guard.fields), grant: None })
+    Ok(Decided { version: guard.fields.version, fields: fields_of(host, address, &guard.fields), grant: None })
 }
 
 /// Proposes a change of quorum fields, and waits for the decision.
@@ -158,7 +163,38 @@ pub async fn ask_fields<H: Host>(
     }
 }
 
-fn fields_of(fields: &Fields) -> Map<String, Json> {
+/// Like [`ask_fields`], but the change neither sees nor keeps the fields of a deleted document with the same name.
+async fn ask_as_owner<H: Host>(
+    host: &H,
+    address: &Address,
+    change: &FieldsChange,
+) -> Result<FieldsVerdict, DecideError> {
+    let mut known: Option<Fields> = None;
+    for _ in 0..OWNER_TRIES_MAX {
+        let name = address.as_str();
+        let old =
+            known.as_ref().filter(|it| host.look(|replica| owners::are_of_predecessor(name, it, replica.state())));
+        let request = old.map(|old| (host.draw(), old));
+        let next = host.look(|replica| match request {
+            Some((request, old)) => owners::clearing(request, change.token, name, old, replica.state()),
+            None => owners::tie(change.clone(), address, known.as_ref(), replica.state()),
+        });
+        let is_clearing = old.is_some();
+        let verdict = ask_fields(host, address, next).await?;
+        match &verdict.outcome {
+            FieldsOutcome::Done if is_clearing => {}
+            FieldsOutcome::Differs(field) if field == OWNERS => {}
+            _ => return Ok(verdict),
+        }
+        known = Some(verdict.guard.fields);
+    }
+    Err(QuorumError::Unknown.into())
+}
+
+fn fields_of<H: Host>(host: &H, address: &Address, fields: &Fields) -> Map<String, Json> {
+    if host.look(|replica| owners::are_of_predecessor(address.as_str(), fields, replica.state())) {
+        return Map::new();
+    }
     let value = |bytes: &Vec<u8>| Value::decode(bytes).ok().map(Value::into_json);
     fields.iter().filter_map(|(name, decided)| Some((name.to_owned(), value(decided.value.as_ref()?)?))).collect()
 }

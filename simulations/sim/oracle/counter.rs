@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_core::crdt::creation::Creations;
-use folkmoot_core::document::{Address, Edit, Write, leftovers};
+use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::Replica;
 
 use super::ledger::GlobalDot;
@@ -11,49 +10,36 @@ use super::state::Shadow;
 use super::{Verdict, wrong};
 
 /// The increments of the tallies that no reset and no deletion has seen. Nobody subtracts from a tally, so whichever
-/// resets and deletions meet, a node shows at least the sum of those that it has, and that were made for the document
-/// which it shows.
+/// resets and deletions meet, a node shows at least the sum of those that it has.
 #[derive(Debug, Default)]
-pub struct Tallies(BTreeMap<String, Vec<(GlobalDot, i64, Creations)>>);
+pub struct Tallies(BTreeMap<String, Vec<(GlobalDot, i64)>>);
 
 impl Tallies {
-    /// Call this before a node makes these writes. An increment removes what was left of a deleted document.
+    /// Call this before a node makes these writes. An increment of a missing document removes what was left of it.
     pub fn before_writes(&mut self, writes: &[(Address, Write)], replica: &Replica, shadow: &Shadow) {
         for (address, write) in writes {
             if increment(write).is_none() || !replica.state().is_visible(address.as_str()) {
                 self.on_reset(address.as_str(), shadow);
-            } else if let Some(unseen) = self.0.get_mut(address.as_str()) {
-                let shown = creations(address.as_str(), replica);
-                unseen.retain(|(dot, _, edited)| !shadow.covers(*dot) || !shown.exclude(edited.of_edit()));
             }
         }
     }
 
     /// In a longer transaction, a later write could remove the increment again.
-    pub fn on_written(&mut self, writes: &[(Address, Write)], dot: GlobalDot, replica: &Replica) {
+    pub fn on_written(&mut self, writes: &[(Address, Write)], dot: GlobalDot) {
         if let [(address, write)] = writes
             && address.as_str().starts_with("things/tally-")
         {
-            let Some(by) = increment(write) else { return };
-            let (unseen, edited) =
-                (self.0.entry(address.to_string()).or_default(), creations(address.as_str(), replica));
-            // The increments of one replica share an entry, so they are lost together.
-            unseen.retain(|(earlier, _, then)| {
-                earlier.0 != dot.0 || then.of_edit().iter().all(|id| edited.of_edit().contains(id))
-            });
-            unseen.push((dot, by, edited));
+            self.0.entry(address.to_string()).or_default().extend(increment(write).map(|by| (dot, by)));
         }
     }
 
     pub fn on_reset(&mut self, name: &str, shadow: &Shadow) {
-        self.0.get_mut(name).into_iter().for_each(|unseen| unseen.retain(|(dot, ..)| !shadow.covers(*dot)));
+        self.0.get_mut(name).into_iter().for_each(|unseen| unseen.retain(|(dot, _)| !shadow.covers(*dot)));
     }
 
     pub fn check(&self, name: &str, replica: &Replica, shadow: &Shadow) -> Verdict {
         let Some(unseen) = self.0.get(name).filter(|_| !shadow.is_blind()) else { return Ok(()) };
-        let shown = creations(name, replica);
-        let counted = unseen.iter().filter(|(dot, _, edited)| shadow.covers(*dot) && !shown.exclude(edited.of_edit()));
-        let least: i64 = counted.map(|(_, by, _)| by).sum();
+        let least: i64 = unseen.iter().filter(|(dot, _)| shadow.covers(*dot)).map(|(_, by)| by).sum();
         match replica.view(name).and_then(|view| view.fields.get("count")?.as_i64()).filter(|count| *count < least) {
             Some(count) => {
                 wrong("counter", format!("{name} shows {count}, but no reset has seen increments of {least}"))
@@ -61,10 +47,6 @@ impl Tallies {
             None => Ok(()),
         }
     }
-}
-
-fn creations(name: &str, replica: &Replica) -> Creations {
-    replica.state().document(name).map(leftovers::creations).unwrap_or_default()
 }
 
 fn increment(write: &Write) -> Option<i64> {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::clock::{Dot, HybridTime, ReplicaId, Slot};
-use folkmoot_core::crdt::{FieldKind, Value, based};
+use folkmoot_core::crdt::{FieldKind, Value, based, creation};
 use folkmoot_core::document::{CellKey, CellRef, Document, exists, leftovers};
 use folkmoot_core::engine::{Replica, fingerprint};
 use smallvec::SmallVec;
@@ -145,7 +145,8 @@ impl Ledger {
             stamps.insert(dot.seq(), *at);
             let cell = fingerprint::cell_hash(fingerprint::document_hash(document), key);
             let replica = fingerprint::replica_hash(&replica.id());
-            let hash = |value: &[u8]| fingerprint::entry_hash(replica, dot.seq(), cell, *at, value);
+            let hash =
+                |value: &[u8]| fingerprint::entry_hash(replica, dot.seq(), cell, *at, creation::plain(key, value));
             let Some(op) = ops.get_mut(&dot.seq()) else {
                 return wrong("dots", format!("{document} holds the own dot {}, beyond the own clock {to}", dot.seq()));
             };

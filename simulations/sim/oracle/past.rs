@@ -1,6 +1,7 @@
 //! A complete answer about the time T equals the join of all ops that the node has and that are stamped up to T.
 
 use folkmoot_core::clock::{Dot, HybridTime, ReplicaId};
+use folkmoot_core::crdt::creation;
 use folkmoot_core::document::expiry::MARK_KEY;
 use folkmoot_core::engine::{Replica, fingerprint};
 use folkmoot_core::history::archive::{Past, Selection};
@@ -69,7 +70,8 @@ fn entries(past: &Past<'_>, replica: &Replica, ledger: &Ledger) -> Result<Vec<u1
             }
             hashes.extend(cell.entries().map(|entry| {
                 let replica = replicas.get(entry.dot.slot().index()).copied().unwrap_or_default();
-                fingerprint::entry_hash(replica, entry.dot.seq(), cell_hash, entry.at, entry.value.unwrap_or_default())
+                let value = creation::plain(cell.key, entry.value.unwrap_or_default());
+                fingerprint::entry_hash(replica, entry.dot.seq(), cell_hash, entry.at, value)
             }));
         }
     }

@@ -1,9 +1,10 @@
 //! Finds out which elements of a new list are elements of the old one.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use imara_diff::{Algorithm, Diff, InternedInput, Interner};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use serde_json::Value as Json;
 
 /// The members that identify an object in a list. The first one that it has counts.
@@ -57,9 +58,18 @@ pub fn align<'a>(old: &'a [Json], new: &'a [Json], is_same: fn(&Json, &Json) -> 
     let mut diff = Diff::compute(Algorithm::Myers, &input);
     // Among equal elements, an edit has several possible places. All writers must choose the same one.
     diff.postprocess_no_heuristic(&input);
+    // An element that only seems to be removed and added again has moved. A copy would undo its concurrent removal.
+    let mut removed = FxHashMap::<_, VecDeque<_>>::default();
+    for from in diff.hunks().flat_map(|hunk| hunk.before) {
+        removed.entry(input.before[from as usize]).or_default().push_back(from as usize);
+    }
+    let added = diff.hunks().flat_map(|hunk| hunk.after).map(|to| to as usize);
+    let moves =
+        FxHashMap::from_iter(added.filter_map(|to| Some((to, removed.get_mut(&input.after[to])?.pop_front()?))));
+    let moved = FxHashSet::from_iter(moves.values().copied());
     let replace = |gone: Range<usize>, come: Range<usize>, sources: &mut [Source]| {
-        let (gone, come) =
-            (gone.filter(|n| identity(&old[*n]).is_none()), come.filter(|n| identity(&new[*n]).is_none()));
+        let gone = gone.filter(|n| identity(&old[*n]).is_none() && !moved.contains(n));
+        let come = come.filter(|n| identity(&new[*n]).is_none() && !moves.contains_key(n));
         gone.zip(come).for_each(|(from, to)| sources[to] = Source::Replaces(from));
     };
     let (mut sources, mut next) = (Vec::with_capacity(new.len()), 0);
@@ -68,9 +78,10 @@ pub fn align<'a>(old: &'a [Json], new: &'a [Json], is_same: fn(&Json, &Json) -> 
         next = hunk.before.end as usize;
         let (mut from, mut to) = (hunk.before.start as usize, sources.len());
         for element in &new[hunk.after.start as usize..hunk.after.end as usize] {
-            if let Some(moved) = old_index(element) {
-                sources.push(Source::Moved(moved));
-            } else if let Some(kept) = (from..next).take(CANDIDATES_MAX).find(|n| is_same(&old[*n], element)) {
+            let is_source = |n: &usize| !moved.contains(n) && is_same(&old[*n], element);
+            if let Some(source) = moves.get(&sources.len()) {
+                sources.push(Source::Moved(*source));
+            } else if let Some(kept) = (from..next).take(CANDIDATES_MAX).find(is_source) {
                 replace(from..kept, to..sources.len(), &mut sources);
                 sources.push(Source::Kept(kept));
                 (from, to) = (kept + 1, sources.len());

@@ -27,6 +27,7 @@ use automerge::{ActorId, AutoCommit, AutomergeError, ChangeHash, ObjType, ROOT};
 use folkmoot_base::conflict::Lost;
 use serde_json::Value as Json;
 
+use super::creation::mark_as_newer;
 use super::field::{TypedCell, is_missing, state_of};
 use super::kind::FieldKind;
 use super::live::{Change, Live, State};
@@ -91,6 +92,11 @@ pub(super) trait Content {
     /// Differs between versions of [`Content::set`] that make different changes, so that their actors differ.
     fn set_version(_document: &AutoCommit, _is_gate_open: bool) -> &'static str {
         ""
+    }
+
+    /// True if version 0.3 would misread the document.
+    fn is_newer(_document: &AutoCommit) -> bool {
+        false
     }
 
     /// Corrects the merge of several snapshots, by a change that is the same on all nodes. Returns their versions if
@@ -388,7 +394,9 @@ pub(super) fn draft<C: Content>(
         snapshot = document.save();
     }
     let marks = Marks { snapshots: BTreeSet::from([mark(&snapshot)]), changes: BTreeSet::new() };
-    keep(Loaded::new::<C>(document, marks, snapshot.len(), true));
+    if C::is_newer(&keep(Loaded::new::<C>(document, marks, snapshot.len(), true)).document) {
+        snapshot = mark_as_newer(&snapshot);
+    }
     Ok(Draft { made_on, edit: Edit::Snapshot(snapshot) })
 }
 

@@ -345,8 +345,7 @@ pub(crate) fn take_over(
         let origin = Origin { has_inherited: true, has_fallen: origin.has_fallen || may_have_fallen, ..origin };
         let sum = net(share) + net(value);
         if sum.abs() < NET_MAX {
-            share.truncate(share.len() - super::creation::bare(share).len());
-            origin.share(sum).encode_into(share);
+            *share = origin.share(sum).encode();
             op.supersedes.push(entry.dot);
             taken += 1;
         }

@@ -3,13 +3,17 @@
 //! Each creation of a document has an id, which its existence entry stores. A plain put passes on the ids of the
 //! entries that it replaces. Each value of an edit begins with the ids that its writer saw, and the edit is *lost*
 //! while the document has none of them. The values of a creation or a put need no ids, because a deletion that removes
-//! their existence entry has seen them too.
+//! their existence entry has seen them too. The shares of counters have none, because an increment counts in any
+//! document with the name.
 //!
-//! Version 0.3 wrote no ids. Its edits count in any document, and any edit counts in a document that it has put.
+//! Version 0.3 wrote no ids. Its edits count in any document, and any edit counts in a document that it has put. It
+//! cannot read them either, so it gets each value in its [`plain`] form, and digests cover only that form. A value that
+//! it would misread even then is [marked](mark_as_newer), and a node with such a value refuses that version.
 //!
 //! ```text
-//! entry   id… | value
+//! entry   id… | mark, if any | value
 //! id      bits: 11 | hash 22       no kind of value, and no Automerge chunk, begins with these two bits
+//! mark    ff ff ff
 //! ```
 
 use smallvec::SmallVec;
@@ -19,9 +23,10 @@ use super::kind::FieldKind;
 use super::value::Value;
 
 /// Two creations have the same id once in four million times. Their edits then merge.
-type Id = [u8; 3];
+pub type Id = [u8; 3];
 
 const ID_BITS: u8 = 0b1100_0000;
+const NEWER: Id = [0xff; 3];
 /// An edit names at most this many concurrent creations. It loses against a deletion that has seen those.
 const EDIT_IDS_MAX: usize = 4;
 /// A put that would pass on more ids stores none, so that no edit is lost without a deletion.
@@ -53,13 +58,35 @@ pub fn split<'a>(key: &[u8], value: &'a [u8]) -> (&'a [Id], &'a [u8]) {
         Some(kind) if kind.is_set() => (0..=value.len()).step_by(3).find(|len| len % 8 == value.len() % 8).unwrap_or(0),
         _ => value.len() - bare(value).len(),
     };
-    (value[..len].as_chunks().0, &value[len..])
+    let ids = value[..len].as_chunks().0;
+    (ids.strip_suffix(&[NEWER]).unwrap_or(ids), &value[len..])
+}
+
+/// The entry as version 0.3 has it. That version does not read the value of an existence entry.
+#[inline]
+pub fn plain<'a>(key: &[u8], value: &'a [u8]) -> &'a [u8] {
+    if may_have_ids(value) && CellKey::tag_of(key) != Some(FieldKind::Existence.tag()) {
+        split(key, value).1
+    } else {
+        value
+    }
+}
+
+/// Marks a value that version 0.3 would misread.
+pub fn mark_as_newer(value: &[u8]) -> Vec<u8> {
+    [&NEWER, value].concat()
+}
+
+/// True if this entry has the mark of [`mark_as_newer`].
+#[inline]
+pub fn is_newer(key: &[u8], value: &[u8]) -> bool {
+    may_have_ids(value) && value[..value.len() - plain(key, value).len()].ends_with(&NEWER)
 }
 
 /// The existence entry of a new document.
 pub fn begin(hash: u64) -> Vec<u8> {
     let [first, second, third, ..] = hash.to_le_bytes();
-    let mut value = vec![first | ID_BITS, second, third];
+    let mut value = vec![first | ID_BITS, second, third.min(NEWER[2] - 1)];
     Value::Null.encode_into(&mut value);
     value
 }
@@ -128,7 +155,7 @@ mod tests {
     fn ids_are_found_before_values_that_look_like_ids() {
         let key = |kind: FieldKind| CellKey { field: "f", tag: kind.tag(), sub: b"" }.encode();
         for count in 0..=EDIT_IDS_MAX {
-            let ids = vec![[0xff; 3]; count];
+            let ids = vec![[0xfe; 3]; count];
             for (kind, value) in
                 [(FieldKind::OrSet, vec![]), (FieldKind::OrSet, vec![0xff; 16]), (FieldKind::Lww, vec![2, 0xff])]
             {
@@ -136,5 +163,6 @@ mod tests {
             }
         }
         assert_eq!(split(&key(FieldKind::Quorum), &[0xff; 9]).1, [0xff; 9]);
+        assert!(!is_newer(&key(FieldKind::Quorum), &[0xff; 9]) && !is_newer(&key(FieldKind::OrSet), &[0xff; 8]));
     }
 }

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 
 use serde_json::Value as Json;
 
-use super::field::TypedCell;
+use super::field::{TypedCell, state_of};
 use super::kind::FieldKind;
 use super::live::Live;
 use super::plan::{Plan, Refusal};
@@ -34,8 +34,8 @@ pub fn read(live: &[Live<'_>], end: End) -> Option<Value> {
     values.reduce(|best, value| if end.beats(&value, &best) { value } else { best })
 }
 
-/// Writes `new`, unless the value `shown` beats it. A put then writes that value again, so that the field survives a
-/// concurrent removal.
+/// Writes `new`, unless the value `shown` beats it. A put then stores its value beside the better one, so that it is
+/// shown after a concurrent removal.
 pub fn write(
     plan: &mut Plan<'_>,
     seen: &[TypedCell<'_>],
@@ -46,7 +46,14 @@ pub fn write(
 ) -> Result<(), Refusal> {
     let wins = |old: &Json| kind.fits(old) && End::of(kind).beats(&Value::from_json(old), &Value::from_json(new));
     match shown.filter(wins) {
-        Some(old) if is_put => register::write(plan, seen, kind, &old),
+        Some(old) if is_put => {
+            let (state, best, start) = (state_of(seen, kind, b""), Value::encode_json(&old), plan.out.len());
+            let kept = Vec::from_iter(state.live.iter().filter(|it| it.value == best).map(|it| it.dot));
+            // A value of another type cannot stay beside it, because the two would conflict.
+            register::write(plan, seen, kind, if kept.is_empty() { &old } else { new })?;
+            plan.out[start..].iter_mut().for_each(|op| op.supersedes.retain(|dot| !kept.contains(dot)));
+            Ok(())
+        }
         Some(_) => Ok(()),
         None => register::write(plan, seen, kind, new),
     }

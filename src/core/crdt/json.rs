@@ -52,6 +52,10 @@ impl Content for Tree {
         if has_parts && may_move(document, is_gate_open) { "3" } else { "2" }
     }
 
+    fn is_newer(document: &AutoCommit) -> bool {
+        list::has_any_moves(document)
+    }
+
     fn finish_merge(document: &mut AutoCommit, snapshots: &[&[u8]]) -> Result<Vec<Version>, AutomergeError> {
         merge::finish(document, snapshots)
     }

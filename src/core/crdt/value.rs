@@ -82,7 +82,7 @@ pub fn within_depth(json: &Json, levels: usize) -> bool {
 impl Value {
     /// True if these bytes encode the share of a counter.
     pub(crate) fn is_count(bytes: &[u8]) -> bool {
-        bare(bytes).first() == Some(&COUNT)
+        bytes.first() == Some(&COUNT)
     }
 
     /// True if these bytes encode an array.

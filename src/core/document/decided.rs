@@ -7,6 +7,9 @@ use crate::crdt::cell::{CellKey, CellRef};
 use crate::crdt::quorum::{Decided, latest, publish};
 use crate::crdt::{FieldKind, State};
 
+/// The decided field that names the [owners](crate::engine::consensus::owners) of the others.
+pub const OWNERS: &str = "\0";
+
 /// Plans the op that writes a decision into a document. Returns `None` if the document already has this decision or a
 /// later one.
 pub fn plan_decided(

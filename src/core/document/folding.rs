@@ -1,7 +1,7 @@
 //! Finds the counters of a document, so that the shares of forgotten members can be [folded](fold).
 
 use super::view::{exists, for_each_field};
-use super::{Document, PlannedOp, Schema, leftovers};
+use super::{Document, PlannedOp, Schema};
 use crate::clock::ReplicaTable;
 use crate::crdt::counter::fold::{self, Final};
 use crate::crdt::{FieldKind, map};
@@ -9,8 +9,7 @@ use crate::crdt::{FieldKind, map};
 /// The ops for each counter that has something to fold. Those of one counter belong in one transaction.
 pub fn plan_folds(document: &Document, schema: &Schema, table: &ReplicaTable, until: Final<'_>) -> Vec<Vec<PlannedOp>> {
     let mut plans = Vec::new();
-    // The shares of an earlier document with this name must not get into a fold.
-    if !exists(document) || leftovers::of(document).next().is_some() {
+    if !exists(document) {
         return plans;
     }
     for_each_field(document, table, |field, seen| {

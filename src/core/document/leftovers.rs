@@ -64,14 +64,18 @@ pub fn without(document: &Document) -> Cow<'_, Document> {
     own
 }
 
-/// Ties the ops of an edit to the document as it is now. Those of a creation or a plain put stay as they are.
-pub fn tie(collection: &str, document: &Document, ops: &mut [PlannedOp]) {
+/// Ties the ops of an edit to the document as it is now. Those of a creation or a plain put stay as they are, and so
+/// do increments.
+pub(super) fn tie(collection: &str, document: &Document, ops: &mut [PlannedOp]) {
     if !are_listed(collection) || ops.iter().any(|op| op.key == EXISTENCE_KEY) {
         return;
     }
     let creations = creations(document);
     for PlannedOp { key, value, .. } in ops {
-        if let Some(value) = value.as_mut().filter(|_| !is_removed_shares(key) && !is_of_host(collection, key)) {
+        // The value of an element can begin with any byte.
+        let is_element = || CellKey::tag_of(key).and_then(FieldKind::from_tag).is_some_and(FieldKind::is_set);
+        let is_increment = |value: &[u8]| Value::is_count(value) && !is_element() || is_removed_shares(key);
+        if let Some(value) = value.as_mut().filter(|value| !is_increment(value) && !is_of_host(collection, key)) {
             value.splice(..0, creations.of_edit().as_flattened().iter().copied());
         }
     }

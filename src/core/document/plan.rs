@@ -130,12 +130,11 @@ impl<'a> Planner<'a> {
             Write::Diff(_) | Write::Delete => return,
         };
         let is_written = |key: CellKey<'_>| fields.as_ref().is_none_or(|fields| fields.contains(key.field));
-        let cells = leftovers::of(document).chain(document.live_cells().filter(|cell| is_removed_shares(cell.key)));
         let mut lost = Document::default();
-        for cell in cells.filter(|cell| CellKey::decode(cell.key).is_some_and(is_written)) {
+        for cell in leftovers::of(document).filter(|cell| CellKey::decode(cell.key).is_some_and(is_written)) {
             lost.put(cell.key, &[lost.entries_of(cell.key), cell.packed].concat());
         }
-        self.clear(&lost, |_| true, out);
+        out.extend(lost.live_cells().map(PlannedOp::removal_of));
     }
 
     /// Plans a write of a document that exists.

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::decided::OWNERS;
 use super::expiry::is_expired;
 use super::leftovers;
 use super::packed::Document;
@@ -248,7 +249,7 @@ fn single_value<'a>(cell: CellRef<'a>, name: &str) -> Option<&'a [u8]> {
 /// The names of the fields that have a value. A name can repeat several times in a row.
 pub fn field_names(document: &Document) -> impl Iterator<Item = &str> {
     let keys = document.live_cells();
-    keys.filter_map(|cell| Some(CellKey::decode(cell.key)?.field)).filter(|name| !name.is_empty())
+    keys.filter_map(|cell| Some(CellKey::decode(cell.key)?.field)).filter(|name| !name.is_empty() && *name != OWNERS)
 }
 
 fn sibling(entry: &Live<'_>, value: Json, replica_table: &ReplicaTable) -> Sibling {

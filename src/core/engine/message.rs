@@ -32,6 +32,8 @@ pub use self::session::{Compared, Goal, Mode, Piece, SYMBOLS_MAX};
 /// The newest version of the protocol. It has the messages of version 2, but its nodes need no
 /// [inquiry](super::members::inquiry).
 pub const PROTOCOL: u16 = 3;
+/// The newest version that Folkmoot 0.3 speaks.
+pub const PROTOCOL_OF_0_3: u16 = 2;
 
 /// The maximum size of a message. It is enough for the largest batch and its header. A chunk also fits, even though a
 /// cell is never split across chunks.

@@ -58,5 +58,6 @@ pub use encryption::{CheckpointKeys, Cipher, Decryptor, Encryptor, EnvelopeError
 pub use history::HistoryDir;
 pub(crate) use history::Limiter;
 pub use log::{Log, LogDir};
+pub(crate) use open::raise_format;
 pub use open::{OpenError, StoreFormat, StoreKind, disk_id, format_of, open, read_format};
 pub use quarantine::{Salvaged, mark, open_copy, quarantine, quarantined, salvage, set_history_aside};

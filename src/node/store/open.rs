@@ -28,7 +28,9 @@ use super::sled::{self, Sled};
 use super::watermark::{self, Watermark};
 
 /// The version of the store format. Raise it for each new kind of row, and for each change of the bytes of a value.
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
+/// The format of version 0.3. An older store keeps it until the gate opens, so that its host can go back.
+const VERSION_BEFORE_GATE: u32 = 7;
 /// The format of version 0.2. It has the same layout, but fewer kinds of entries.
 const VERSION_MIN: u32 = 6;
 const MAGIC: &str = "folkmoot-store";
@@ -54,7 +56,7 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
         durable::create_dir(&dir, 0o700).map_err(io)?;
         watermark::create(&dir).map_err(io)?;
         LogDir::of(&dir, cipher).create().map_err(io)?;
-        write_format(&dir, kind, cipher.map(Cipher::fingerprint)).map_err(io)?;
+        write_format(&dir, VERSION, kind, cipher.map(Cipher::fingerprint)).map_err(io)?;
     }
     super::redo::remove_unfinished(&dir);
     let mut store = open_files(&dir, kind, cipher)?;
@@ -66,16 +68,22 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
     store.keep(watermark)?;
     store.watch_records_file(dir.join(if kind == StoreKind::Redb { redb::FILE } else { sled::FILE })).map_err(io)?;
     // The older version would misread the entries that follow, so it must refuse the store from now on.
-    if let Some(found) = found.filter(|found| found.version < VERSION) {
-        write_format(&dir, kind, found.key).map_err(io)?;
+    if let Some(found) = found.filter(|found| found.version < VERSION_BEFORE_GATE) {
+        write_format(&dir, VERSION_BEFORE_GATE, kind, found.key).map_err(io)?;
     }
     Ok(store)
 }
 
-fn write_format(dir: &Path, kind: StoreKind, key: Option<String>) -> io::Result<()> {
+/// Gives the store the format of this version, so that older programs refuse it. The caller holds the directory's lock.
+pub(crate) fn raise_format(data_dir: &Path) -> Result<(), OpenError> {
+    let Some(found) = format_of(data_dir)?.filter(|found| found.version < VERSION) else { return Ok(()) };
+    write_format(&store_dir(data_dir), VERSION, found.kind, found.key).map_err(|cause| OpenError::Io { cause })
+}
+
+fn write_format(dir: &Path, version: u32, kind: StoreKind, key: Option<String>) -> io::Result<()> {
     let line = match key {
-        Some(key) => format!("{MAGIC} {VERSION} {kind} key-{key}\n"),
-        None => format!("{MAGIC} {VERSION} {kind}\n"),
+        Some(key) => format!("{MAGIC} {version} {kind} key-{key}\n"),
+        None => format!("{MAGIC} {version} {kind}\n"),
     };
     durable::write_file(&dir.join(FORMAT), line.as_bytes(), 0o600)
 }

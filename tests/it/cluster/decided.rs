@@ -68,6 +68,39 @@ async fn a_quorum_decides_a_field_and_a_quorum_read_returns_it() {
 }
 
 #[tokio::test]
+async fn a_document_that_is_created_again_begins_without_decisions() {
+    let cluster = cluster(3).await;
+    let [a, b, c] = [0, 1, 2].map(|node| cluster[node].http.clone());
+    let moved = |from: &str| json!([{ "op": "test", "path": "/host", "value": from }, { "op": "replace", "path": "/host", "value": "elm" }]);
+    for old in ["ash", "oak"] {
+        decide(&a, "", json!({ "host": old })).await.ok();
+        cluster.agree().await;
+        a.delete("machines/7").await.ok();
+        a.put("machines/7", json!({ "cores": 4 })).await.ok();
+        cluster.agree().await;
+        assert_eq!(b.get(&format!("{VM}?consistency=quorum")).await.ok()["fields"], json!({ "cores": 4 }));
+        if old == "oak" {
+            json_patch(&c, moved(old)).await.refused(409, "patch-conflict");
+        }
+        cluster.agree().await;
+        assert_eq!(a.fields("machines/7").await, json!({ "cores": 4 }));
+    }
+
+    // Concurrent creations are one document, so each sees the decisions for the other.
+    a.delete("machines/7").await.ok();
+    cluster.agree().await;
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    for http in [&a, &c] {
+        http.put("machines/7", json!({ "cores": 8 })).await.ok();
+    }
+    decide(&a, "", json!({ "host": "yew" })).await.ok();
+    cluster.heal().await;
+    cluster.agree().await;
+    json_patch(&c, moved("yew")).await.ok();
+    assert_eq!(host(&b, "?consistency=quorum").await, "elm");
+}
+
+#[tokio::test]
 async fn a_quorum_write_to_a_locked_document_needs_the_token() {
     let cluster = cluster(3).await;
     let at = async |args: &[&str]| cluster[1].cli(args).await;

@@ -184,6 +184,96 @@ async fn the_previous_version_joins_a_new_cluster_and_one_that_has_skipped_it() 
 
 #[tokio::test]
 #[ignore = "needs the previous version: run `just upgrade`"]
+async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
+    let mut cluster = Cluster::start(1).await;
+    let new = cluster[0].http.clone();
+    let types = [("body", "text"), ("spec", "json"), ("top", "max"), ("host", "quorum")];
+    let schema = json!({ "fields": Value::from_iter(types.map(|(name, kind)| (name, json!({ "type": kind })))) });
+    new.ask("PUT", "/v1/schemas/notes", &[], schema).await.ok();
+    let first = json!({ "body": "one", "spec": { "a": 1 }, "top": 1, "tags": ["x", "y"], "n": 1, "labels": {} });
+    new.put("notes/1", first).await.ok();
+    let (large, merge) = ("x".repeat(900_000), async |http: &Http, path: &str, patch: Value| {
+        http.ask("PATCH", &format!("/v1/docs/{path}"), &[], patch).await.ok();
+    });
+    merge(&new, "notes/1", json!({ "body": "one two", "spec": { "b": 2 }, "top": 5, "labels": { "k": "v" } })).await;
+    merge(&new, "notes/1", json!({ "large": large })).await;
+    merge(&new, "notes/1?durability=quorum", json!({ "host": "ash" })).await;
+    let edits = json!([
+        { "field": "tags", "remove": "x" }, { "field": "tags", "add": "z" },
+        { "field": "n", "incr": 4 }, { "field": "n", "set": 10 }, { "field": "n", "incr": 2 },
+    ]);
+    new.ops("notes/1", edits).await.ok();
+    let mut expected = json!({
+        "body": "one two", "spec": { "a": 1, "b": 2 }, "top": 5, "tags": ["y", "z"], "n": 12, "labels": { "k": "v" },
+        "large": large, "host": "ash",
+    });
+    let lock = async |node: &Node| node.cli(&["lock", "run", "job", "--", "true"]).await;
+    lock(&cluster[0]).await.ok();
+
+    cluster.launch(previous(cluster.next("sled"))).await;
+    cluster.agree().await;
+    let old = cluster[1].http.clone();
+    let mut read = old.get("/v1/docs/notes/1?consistency=quorum").await.ok()["fields"].take();
+    assert!(read == expected, "{:?}", read.as_object().map(|fields| Vec::from_iter(fields.keys())));
+    assert!(lock(&cluster[1]).await.failed(125).contains("upgrade this node"));
+    (read["seen"], expected["seen"]) = (json!(true), json!(true));
+    old.put("notes/1", read).await.ok();
+    cluster.agree().await;
+    assert!(new.fields("notes/1").await == expected);
+    restart_with(&mut cluster, 1, program_path()).await;
+    cluster.agree().await;
+    assert!(cluster[1].http.fields("notes/1").await == expected);
+
+    // Once the gate is open, a host cannot go back.
+    let (format, is_raised) = (cluster[1].launch.data_dir.join("store/FORMAT"), |it: &String| it.contains(" 8 "));
+    eventually("the new format", async || fs::read_to_string(&format).unwrap(), is_raised).await;
+    cluster[1].stop().await;
+    let refused = previous(cluster[1].launch.clone()).refused().await;
+    assert!(refused.failed(6).contains("has the format 8"));
+}
+
+/// Starts a node of the previous version that the cluster must refuse. It joins once the document is deleted.
+async fn is_refused_because_of(cluster: &Cluster, document: &str) {
+    let launch = previous(cluster.next("sled"));
+    assert!(launch.refused().await.failed(6).contains("upgrade Folkmoot on this host"));
+    let has_advice = |view: &Value| view["incompatible"].to_string().contains("upgrade Folkmoot on that host");
+    cluster[0].http.shows("/v1/cluster", has_advice).await;
+    cluster[0].http.delete(document).await.ok();
+    exchange_writes(&cluster[0], &launch.start().await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs the previous version: run `just upgrade`"]
+async fn the_previous_version_is_refused_while_a_list_has_moves() {
+    let mut cluster = Cluster::start(1).await;
+    let http = cluster[0].http.clone();
+    http.ask("PUT", "/v1/schemas/lists", &[], json!({ "fields": { "l": { "type": "json" } } })).await.ok();
+    for list in [[1, 2, 3], [3, 1, 2]] {
+        http.put("lists/1", json!({ "l": list })).await.ok();
+    }
+    cluster[0].stop().await;
+    cluster.restart(0).await;
+    is_refused_because_of(&cluster, "lists/1").await;
+}
+
+#[tokio::test]
+#[ignore = "needs the previous version: run `just upgrade`"]
+async fn the_previous_version_is_refused_while_a_counter_is_folded() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.launch(cluster.next("sled").with("--ephemeral").with("--expire-after=5s").with("--forget-after=5s")).await;
+    cluster.all_joined().await;
+    cluster[1].cli(&["incr", "stats/all", "n", "5"]).await.ok();
+    cluster.agree().await;
+    let http = cluster[0].http.clone();
+    let etag = async || http.get("/v1/docs/stats/all").await.header("etag").to_owned();
+    let unfolded = etag().await;
+    cluster[1].kill();
+    until("the fold", PROGRESS_LIMIT, async || (etag().await != unfolded).then_some(()).ok_or_else(String::new)).await;
+    is_refused_because_of(&cluster, "stats/all").await;
+}
+
+#[tokio::test]
+#[ignore = "needs the previous version: run `just upgrade`"]
 async fn a_working_cluster_is_upgraded_host_by_host() {
     let mut cluster = Cluster::busy().await;
     for host in 0..=OFF {

@@ -62,20 +62,20 @@ async fn a_lost_edit_stays_out_of_the_next_document_with_the_name() {
 
     let conflict = world.conflict("desks/1").await;
     assert_eq!([&conflict["class"], &conflict["status"]], ["deletion", "settled"]);
-    assert_eq!(values(&conflict["siblings"]), [&json!({ "user": "anne", "role": "admin", "hits": null })]);
+    assert_eq!(values(&conflict["siblings"]), [&json!({ "user": "anne", "role": "admin" })]);
     world.0[1].stop().await;
     world.0.restart(1).await;
     assert_eq!(listed(world.http(1), "").await, std::slice::from_ref(&conflict));
     for node in 0..3 {
-        assert_eq!(world.http(node).fields("desks/1").await, bob);
+        assert_eq!(world.http(node).fields("desks/1").await, json!({ "user": "bob", "hits": 5 }));
         let admins = world.http(node).get("/v1/docs/desks?where=role%3D%3D%22admin%22").await.ok();
         assert_eq!(admins["items"], json!([]));
     }
     assert!(world.cli(&["conflicts", "undo", "desks/1"]).await.failed(1).contains("another document has its name"));
 
-    world.http(EAST).incr("desks/1", "hits", 1).await.ok();
-    assert_eq!(world.reads("desks/1", "hits").await, 1);
-    assert_eq!(values(&world.conflict("desks/1").await["siblings"]), [&json!({ "user": "anne", "role": "admin" })]);
+    merge(world.http(EAST), "desks/1", json!({ "role": "guest" })).await;
+    assert_eq!(world.reads("desks/1", "role").await, "guest");
+    assert_eq!(values(&world.conflict("desks/1").await["siblings"]), [&json!({ "user": "anne" })]);
     world.http(EAST).put("desks/1", bob).await.ok();
     assert!(world.conflicts_of("desks/1").await.is_empty());
 }

@@ -107,6 +107,8 @@ fn the_model_refuses_the_wrong_answers_of_version_0_2() {
     deleted(Kind::Pncounter, json!(100)).write(1, put(json!(99)), json!(99)).gives(json!(99), &[], json!(-1));
     deleted(Kind::Lww, json!("x")).write(1, put(json!("x")), json!("x")).gives(json!("x"), &[], Json::Null);
 
+    deleted(Kind::Max, json!(5)).write(1, put(json!(3)), json!(5)).gives(json!(3), &[], json!(5));
+
     let splice = op(Verb::Splice { at: 2, delete: 0, insert: "c".to_owned() });
     let created = deleted(Kind::Text, json!("ab")).write(0, put(json!("z")), json!("z"));
     created.write(1, splice, json!("abc")).gives(json!("z"), &[], json!("zabc"));
@@ -141,5 +143,5 @@ fn an_edit_stays_out_of_a_document_that_is_created_again() {
     };
     created(Kind::Lww, json!("ann"), json!("bob")).set(1, json!("cy")).gives(json!("bob"), &[], json!("cy"));
     let counted = created(Kind::Pncounter, json!(100), json!(0)).write(1, op(Verb::Incr(4)), json!(104));
-    counted.gives(json!(0), &[], json!(4));
+    counted.gives(json!(4), &[], json!(0));
 }

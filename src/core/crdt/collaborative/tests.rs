@@ -3,8 +3,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::*;
 use crate::clock::{Dot, HybridTime, Incarnation, NodeId, Slot};
-use crate::crdt::json;
 use crate::crdt::text::{self, TextEdit};
+use crate::crdt::{creation, json};
 
 pub fn replica(n: u8) -> ReplicaId {
     ReplicaId { node: NodeId([n; 32]), incarnation: Incarnation([n; 16]) }
@@ -23,7 +23,7 @@ impl Field {
         for (dot, (sub, value)) in &self.entries {
             let state = if sub.is_empty() { &mut cells.snapshots } else { &mut cells.changes };
             let replica = replica(dot.slot().0 as u8);
-            match value {
+            match value.as_deref().map(creation::bare) {
                 Some(value) => state.live.push(Live { dot: *dot, replica, at: HybridTime(dot.seq()), value }),
                 None => state.tombstones.push(*dot),
             }

@@ -26,6 +26,7 @@ use super::{
 };
 use crate::clock::Clock;
 use crate::crdt::cell::{Lookup, PlannedOp};
+use crate::crdt::creation::mark_as_newer;
 use crate::crdt::field::{TypedCell, live_kinds};
 use crate::crdt::kind::FieldKind;
 use crate::crdt::live::Live;
@@ -94,7 +95,7 @@ impl Fold {
             bytes.extend(key.to_le_bytes());
             bytes.extend(amount.to_le_bytes());
         }
-        Value::Bytes(bytes).encode()
+        mark_as_newer(&Value::Bytes(bytes).encode())
     }
 
     pub(super) fn decode(value: &[u8]) -> Option<Self> {

@@ -113,6 +113,22 @@ fn a_move_changes_only_the_order() {
 }
 
 #[test]
+fn sorting_elements_without_names_undoes_no_removal() {
+    for unsorted in [json!([4, 3, 2, 1]), json!(["d", "a", "c", "b"]), json!([{"n": 2}, {"n": 3}, {"n": 1}])] {
+        let sorted = |list: &[Json]| {
+            let mut list = list.to_vec();
+            list.sort_by_key(Json::to_string);
+            json!(list)
+        };
+        let all = unsorted.as_array().unwrap();
+        for removed in 0..all.len() {
+            let rest = [&all[..removed], &all[removed + 1..]].concat();
+            assert_eq!(merged(unsorted.clone(), sorted(all), json!(rest)), (sorted(&rest), vec![]));
+        }
+    }
+}
+
+#[test]
 fn no_pointer_is_written_before_the_gate_opens() {
     let first = edited(&Field::default(), 1, &json!([{"id": 1}, {"id": 2}]));
     for is_gate_open in [false, true] {

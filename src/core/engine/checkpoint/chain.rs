@@ -158,7 +158,8 @@ impl<R: BufRead> Chain<R> {
             for cell in document.cells() {
                 for entry in cell.entries() {
                     let sum = if entry.value.is_some() { &mut values } else { &mut records };
-                    *sum = sum.wrapping_add(loader.state().entry_hash(&entry, cell_hash(name_hash, cell.key)));
+                    *sum =
+                        sum.wrapping_add(loader.state().entry_hash(&entry, cell.key, cell_hash(name_hash, cell.key)));
                     entries += 1;
                 }
             }

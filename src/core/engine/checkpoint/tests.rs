@@ -142,7 +142,7 @@ fn a_register_supplies_a_decision_that_the_document_lacks() {
 #[test]
 fn a_checkpoint_of_another_format_is_refused_by_its_number() {
     assert_eq!(Header::read(b"fkcp\x01"), Err(CheckpointError::OlderFormat(1)));
-    assert_eq!(Header::read(b"fkcp\x05"), Err(CheckpointError::NewerFormat(5)));
+    assert_eq!(Header::read(b"fkcp\x06"), Err(CheckpointError::NewerFormat(6)));
 }
 
 #[test]
@@ -188,4 +188,7 @@ fn the_previous_version_reads_a_checkpoint_while_the_gate_is_closed() {
     net.upgrade(0);
     net.settle();
     assert!(take(&mut net, None, None).to_bytes().starts_with(b"fkcp\x04"));
+    net.upgrade(1);
+    net.settle();
+    assert!(take(&mut net, None, None).to_bytes().starts_with(b"fkcp\x05"));
 }

@@ -9,13 +9,14 @@
 //! | `survey` | reads all registers from a majority, for a checkpoint |
 //! | [`sweep`], `freed` | frees unused registers; tells whether a document is new enough to rebuild its register |
 //! | `storage`, `rollback` | the rows on the disk; detects that a voter's disk was rolled back |
-//! | `publish` | writes decided fields into their document |
+//! | `publish`, [`owners`] | writes decided fields into their document; keeps them out of its successor |
 //!
 //! [`Consensus`] does no I/O and never waits: it returns actions.
 
 mod answers;
 mod attempts;
 mod freed;
+pub mod owners;
 pub(in crate::engine) mod publish;
 mod rollback;
 mod selection;

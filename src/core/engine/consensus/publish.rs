@@ -4,6 +4,7 @@
 //! later that the accepted value is in the document. If the value is missing, the voter asks a quorum for the decided
 //! value and writes it.
 
+use super::owners::are_of_predecessor;
 use super::{Consensus, Context};
 use crate::crdt::quorum::Decided;
 use crate::document::decided::plan_decided;
@@ -18,7 +19,8 @@ use crate::engine::state::State;
 /// The ops that write the missing decided fields. If the document does not exist, there are none: only the register
 /// holds the decided values.
 pub fn unpublished(name: &str, fields: &Fields, state: &State) -> Vec<PlannedOp> {
-    let Some(document) = state.document(name).filter(|document| exists(document)) else { return Vec::new() };
+    let document = state.document(name).filter(|it| exists(it) && !are_of_predecessor(name, fields, state));
+    let Some(document) = document else { return Vec::new() };
     let planned = fields.iter().filter_map(|(field, decided)| {
         let decided = Decided { version: decided.version, value: decided.value.as_deref() };
         plan_decided(document, state.replica_table(), field, &decided)

@@ -7,6 +7,7 @@
 //! - The document contains the decided fields, or is deleted. All voters have this on their disks, and so do all
 //!   members that are not [away](crate::engine::members::overview).
 //! - The same nodes have what the holders of the lock have written, unless that is lost.
+//! - The next holder needs no warning of writes that an absent member may still bring.
 //! - No ballot of the current epoch used the register.
 //!
 //! A voter with many registers frees the idle ones in three steps:
@@ -30,12 +31,13 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::freed::has_document;
+use super::owners::are_of_predecessor;
 use super::state::Action;
 use super::{Consensus, Context};
 use crate::clock::{Clock, NodeId};
 use crate::crdt::quorum;
 use crate::document::decided::{decided_cells, plan_decided};
-use crate::document::view::exists;
+use crate::document::view::{EXISTENCE_KEY, exists};
 use crate::document::{CellRef, Document};
 use crate::engine::hooks::Mutant;
 use crate::engine::paxos::fields::Decided;
@@ -59,6 +61,10 @@ const EPOCH_US_MAX: u64 = 28 * 3_600_000_000;
 
 /// The longest pause between two passes if a voter has more than `registers_max / 2` registers, in µs.
 const CROWDED_PAUSE_US_MAX: u64 = 2 * PASS_US;
+
+/// A lock keeps its warning for an absent member until a voter has this many times `Limits::registers`. By default,
+/// that takes 8 MB. Some member is always absent in a large fleet, and the locks of dead holders must not pile up.
+const WARNINGS_FACTOR: usize = 16;
 
 /// The maximum size of a document to check, in bytes. Checking a larger document would take too long, so its register
 /// is not freed.
@@ -220,18 +226,24 @@ impl Consensus {
         let is_free = lock.held.as_ref().is_none_or(is_over);
         let is_below = lock.token <= floor && fields.version <= floor;
         let is_settled = || !is_decided || self.is_settled(register, &guard, settled, cx);
-        let is_idle = early || is_free && is_below && is_settled() && self.is_handed_over(lock, settled, cx);
+        let is_idle =
+            early || is_free && is_below && is_settled() && self.is_handed_over(lock, is_decided, settled, cx);
         let value = accepted.map(|accepted| xxh3_128(&accepted.value));
         is_idle.then(|| Idle { register: register.to_owned(), is_decided, value })
     }
 
     /// True if `settled` can take the place of the lock's handover.
-    fn is_handed_over(&self, lock: &Lock, settled: &Clock, cx: &Context<'_>) -> bool {
+    fn is_handed_over(&self, lock: &Lock, is_decided: bool, settled: &Clock, cx: &Context<'_>) -> bool {
         let replica_table = cx.state.replica_table();
         let dots = lock.handover.writes.entries.iter().map(|entry| replica_table.dot_of(entry));
         let open: Vec<_> = dots.filter(|dot| !dot.is_some_and(|dot| settled.covers(dot))).collect();
         if open.is_empty() && lock.held.is_none() && !lock.handover.is_incomplete {
             return true;
+        }
+        let is_any_absent = !cx.overview.away.is_empty() || cx.members.expired().next().is_some();
+        let has_room = self.acceptor.len() <= WARNINGS_FACTOR.saturating_mul(cx.config.limits.registers);
+        if is_any_absent && has_room && !is_decided && !self.is_crowded(cx) {
+            return false;
         }
         // Any member may have writes of a dead holder. A write that none of them has reported is lost.
         self.sweep.earlier.as_ref().is_some_and(|Earlier { clock, away }| {
@@ -269,6 +281,10 @@ impl Consensus {
         let is_covered = |cell: CellRef<'_>| cell.entries().all(|entry| settled.covers(entry.dot));
         match cx.state.document(name) {
             Some(document) if document.live_bytes() > CHECKED_BYTES => false,
+            Some(document) if are_of_predecessor(name, &guard.fields, cx.state) => {
+                document.cell(EXISTENCE_KEY).is_some_and(is_covered)
+                    && decided_cells(document).all(|(_, cell)| is_covered(cell))
+            }
             Some(document) if exists(document) => {
                 let is_published = |(field, decided): (&str, &Decided)| {
                     let decided = quorum::Decided { version: decided.version, value: decided.value.as_deref() };

@@ -69,7 +69,7 @@ impl Members {
     }
 
     /// True if the gate is open for this version, and no present member is older. A new form of ordinary values waits
-    /// for this, because an older member would show documents without them.
+    /// for this, because an older member could not follow its rules, or would be cut off.
     pub fn are_all_upgraded(&self) -> bool {
         self.is_gate_open(FEATURE_LEVEL) && self.gate.outdated.is_empty()
     }
@@ -257,6 +257,28 @@ mod tests {
         world.upgrade(2);
         world.run(20_000);
         assert_eq!(voters(&world, 0).len(), 3);
+    }
+
+    /// The writer has not heard of the old member yet, so its edit has ids.
+    #[test]
+    fn an_old_member_gets_an_edit_without_its_ids_and_agrees() {
+        let mut world = TestCluster::new(2);
+        world.put(0, "notes/1", serde_json::json!({ "n": 1 }));
+        world.settle();
+        world.partition(&[1], &[0]);
+        world.set(1, "notes/1", "n", 2);
+        world.old_nodes.insert(2);
+        world.cut.insert((1, 2));
+        let old = world.join_as("old");
+        world.run(5_000);
+        world.heal();
+        world.settle();
+        let has_ids = |node| {
+            let document = world.replica(node).state().document("notes/1").unwrap();
+            document.cells_of("n").any(crate::crdt::creation::may_have_edits)
+        };
+        assert!(has_ids(1) && !has_ids(old));
+        assert!(world.agree() && world.get(old, "notes/1")["n"] == 2);
     }
 
     /// The voter with the lowest id leads the changes of the voters, and an old one would choose any member.

@@ -18,7 +18,7 @@ use crate::document::batch::OwnSlots;
 use crate::document::codec::DecodeError;
 use crate::document::view::EXISTENCE_KEY;
 use crate::engine::message::chunk::{CellName, read_cells};
-use crate::engine::message::{AskedClock, Compared, Goal, Message};
+use crate::engine::message::{AskedClock, Compared, Goal, Message, PROTOCOL_OF_0_3};
 use crate::engine::{Config, Event, Output};
 
 /// Why this node refuses a peer, and what helps.
@@ -26,8 +26,6 @@ pub const CLOSED: &str = "it runs version 0.3, and its gate is still closed: upg
                           run `folkmoot members open-gate --yes` on that host";
 /// The reason for closing the link after an inquiry.
 pub const ENDED: &str = "the gate of version 0.3 is open, so the nodes link again";
-/// The first protocol whose nodes need no inquiry, because they assume the same level.
-const ASSUMING_PROTOCOL: u16 = 3;
 /// The time between two questions, in ms.
 const PAUSE_MS: u64 = 2_000;
 
@@ -136,7 +134,7 @@ impl Membership {
     /// Returns an inquiry if a link with this protocol must not be established yet.
     pub fn inquiry_for(&self, protocol: u16, config: &Config) -> Option<Inquiry> {
         let is_unsure = self.members.gate.opened < ASSUMED_LEVEL && gate::own_level(config) == FEATURE_LEVEL;
-        (protocol < ASSUMING_PROTOCOL && is_unsure).then(Inquiry::default)
+        (protocol <= PROTOCOL_OF_0_3 && is_unsure).then(Inquiry::default)
     }
 
     /// Handles a message that needs an established link, but came on another one.

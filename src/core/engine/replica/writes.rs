@@ -9,7 +9,7 @@ use crate::document::address::collection_of;
 use crate::document::draft::Drafts;
 use crate::document::expiry::{MARK_KEY, plan_cleanup, plan_mark};
 use crate::document::folding::plan_folds;
-use crate::document::{Address, CellRef, Document, PlannedOp, Write, leftovers};
+use crate::document::{Address, CellRef, Document, PlannedOp, Write};
 use crate::engine::write::{Planned, WriteError, WriteSnapshot, Written, check_fences};
 use crate::engine::{Awaited, Now, Replica};
 
@@ -159,12 +159,7 @@ impl Replica {
         now: Now,
     ) -> Result<(), WriteError> {
         for address in addresses {
-            for mut ops in self.plan_folds(address.as_str(), last, settled) {
-                if let Some(document) =
-                    self.state.document(address.as_str()).filter(|_| self.members().are_all_upgraded())
-                {
-                    leftovers::tie(address.collection(), document, &mut ops);
-                }
+            for ops in self.plan_folds(address.as_str(), last, settled) {
                 let planned = Vec::from_iter(ops.into_iter().map(|op| (address, op)));
                 self.writes.commit(&planned, Awaited::Here, &mut lend!(data, self, now))?;
             }

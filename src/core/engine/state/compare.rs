@@ -69,7 +69,7 @@ impl Scope {
                     if entry.value.is_none() && !self.holds_tombstone(entry.dot) {
                         continue;
                     }
-                    let hash = state.entry_hash(&entry, cell_hash);
+                    let hash = state.entry_hash(&entry, cell.key, cell_hash);
                     let salt = self.salt.wrapping_add(u64::from(entry.value.is_none()));
                     each(name, cell, entry, xxh3_64_with_seed(&hash.to_le_bytes(), salt));
                 }

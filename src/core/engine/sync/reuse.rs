@@ -105,7 +105,7 @@ pub(super) fn cell_item<'a>(
     let hashes = entries.map(|entry| {
         let is_known = asked.covers(entry.dot);
         let entry = if is_known { EntryRef { at: HybridTime(0), value: None, ..entry } } else { entry };
-        state.entry_hash(&entry, cell_hash).wrapping_add(u128::from(entry.value.is_none()))
+        state.entry_hash(&entry, key, cell_hash).wrapping_add(u128::from(entry.value.is_none()))
     });
     // The order of the entries depends on the slots of a node. A sum does not.
     let sum = hashes.fold(0, u128::wrapping_add);

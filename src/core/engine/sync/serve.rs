@@ -10,6 +10,7 @@ use super::source::{Chunk, Group, Items, Source};
 use crate::clock::{Clock, NodeId};
 use crate::document::codec::Writer;
 use crate::engine::context::LinkContext;
+use crate::engine::members::peer::Link;
 use crate::engine::message::chunk::CellName;
 use crate::engine::message::{AskedClock, Compared, Goal, Message, Mode};
 use crate::engine::state::Listing;
@@ -290,9 +291,10 @@ impl Server {
             latest: cx.state.latest(),
         };
         cx.send(peer, &start);
+        let is_plain = cx.peers.established(&peer).is_some_and(Link::is_to_0_3);
         let mut serve = Serve {
             session,
-            source: Source::new(theirs, mode != Mode::Incremental),
+            source: Source::new(theirs, mode != Mode::Incremental, is_plain),
             work: Some(Work::List(listing)),
             comparing,
             kept_until,

@@ -486,3 +486,25 @@ fn a_lock_is_freed_only_when_the_freed_clock_covers_the_writes_of_its_holder() {
         assert!(replica.ballots().freed_clock().get(slot) >= seq);
     }
 }
+
+#[test]
+fn the_lock_of_a_dead_holder_keeps_its_warning_while_a_member_is_away() {
+    let mut world = world_of(4);
+    world.nodes.iter_mut().for_each(|node| node.replica.config.limits.away_ms = 5_000);
+    let (voters, away): (Vec<usize>, Vec<usize>) = (0..4).partition(|node| world.is_voter(*node));
+    world.take(away[0], "l", acquire_briefly(1));
+    world.partition(&away, &voters);
+    let is_kept_among_others = |world: &mut TestCluster, first: usize| {
+        for n in first..first + 100 {
+            let token = world.take(voters[0], &format!("{n:04}"), acquire(1));
+            world.change(voters[0], &format!("{n:04}"), LockChange::Release { token });
+            world.live(5);
+        }
+        world.live(200);
+        assert!(world.registers() <= 4 * FEW, "{} registers", world.registers());
+        world.replica(voters[0]).ballots().remembers("l")
+    };
+    assert!(is_kept_among_others(&mut world, 0));
+    world.heal();
+    assert!(!is_kept_among_others(&mut world, 100));
+}
