@@ -101,16 +101,21 @@ async fn join_strings_client_strings_and_certificates_have_the_advertised_host()
     assert!(answer.status.success(), "{answer:?}");
 }
 
-/// Both advertise an address at which nobody listens. The hub dials them back at the address that it sees.
 #[tokio::test]
-#[ignore = "slow: waits for a relay"]
+#[ignore = "needs root, `ip` and /dev/net/tun"]
 async fn two_members_that_reach_only_the_voter_link_through_it() {
-    let mut cluster = Cluster::start(1).await;
-    for _ in 0..2 {
-        let launch = cluster.next("memory").with("--vote=off").with("--advertise=127.0.0.9");
-        cluster.launch(launch).await;
+    assert_eq!(obstacle(), None);
+    let room = Cluster::start_alone(0).await;
+    let hosts = Hosts::new(3, Network::default(), 1).unwrap();
+    let seats = hosts.seats();
+    for (from, to) in [(&seats[1], &seats[2]), (&seats[2], &seats[1])] {
+        let route = ["-n", &from.namespace, "route", "add", "unreachable", &to.address.to_string()];
+        assert!(std::process::Command::new("ip").args(route).status().unwrap().success());
     }
-    let is_relayed = |view: &Value| count(&view["peers"], |peer| peer["relay"].is_string()) == 1;
-    cluster[1].http.shows("/v1/peers", is_relayed).await;
-    cluster[2].http.shows("/v1/cluster", |view| view["unreachable"] == json!([])).await;
+    let launch = |number: usize| Launch::new(room.dir(), &format!("n{number}"), "sled").open_on(&seats[number]);
+    let hub = launch(0).start().await;
+    let ash = launch(1).with("--vote=off").joining(hub.address()).start().await;
+    let oak = launch(2).with("--vote=off").joining(hub.address()).start().await;
+    ash.http.shows("/v1/peers", |view| count(&view["peers"], |peer| peer["relay"].is_string()) == 1).await;
+    oak.http.shows("/v1/cluster", |view| view["unreachable"] == json!([])).await;
 }
