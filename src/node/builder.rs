@@ -463,7 +463,7 @@ impl Builder {
         dir.iter().try_for_each(|dir| start.save(dir))?;
         let founds = restores || !known && !joins && !searches;
         let memory = MemoryBudget::new(self.memory_budget);
-        self.limits.staged_bytes = memory.staged_bytes();
+        (self.limits.staged_bytes, self.limits.memory_bytes) = (memory.staged_bytes(), memory.bytes);
         let config = self.config(dir.as_deref(), founds.then_some(cluster), set_aside.is_some());
         let replica = match checkpoint {
             Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,

@@ -4,7 +4,11 @@
 //! A transaction can be too large for one message, for example if it deletes a document with a million cells. Such a
 //! transaction is signed and stored like any other, but it is not sent. Instead, the peers fetch the changed cells in a
 //! catch-up. They apply all cells in one step, so nobody sees a part of the transaction.
+//!
+//! A catch-up brings cells, but no ops, so the receiver's history fetches those afterwards. An ephemeral node may be
+//! gone by then. So it keeps its latest batches, and sends them ahead of each catch-up that it serves.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::keys::Identity;
@@ -18,6 +22,11 @@ use crate::clock::{Dot, NodeId, Slot};
 use crate::crdt::creation;
 use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OpWriter, OwnSlots, chain};
 
+/// The limits for the batches that an ephemeral node keeps. Signing this many takes 10 ms, and this size takes 4 s at
+/// 128 kbit/s.
+const RECENT_MAX: usize = 256;
+const RECENT_BYTES_MAX: usize = 64 << 10;
+
 /// Ops that are applied here and not yet signed.
 #[derive(Debug)]
 pub struct Group {
@@ -29,6 +38,9 @@ pub struct Group {
     sent_us: u64,
     /// The previous group, if it is not sent yet.
     sealed: Option<Sealed>,
+    /// The latest batches that were sent, oldest first. Only an ephemeral node keeps any.
+    recent: VecDeque<Sealed>,
+    recent_bytes: usize,
 }
 
 /// A batch that is in the journal, but not signed yet.
@@ -43,7 +55,8 @@ struct Sealed {
 
 impl Group {
     pub fn new(slot: Slot) -> Self {
-        Self { first: 0, count: 0, ops: OpWriter::new(slot, OwnSlots), prompt: false, sent_us: 0, sealed: None }
+        let (ops, recent) = (OpWriter::new(slot, OwnSlots), VecDeque::new());
+        Self { first: 0, count: 0, ops, prompt: false, sent_us: 0, sealed: None, recent, recent_bytes: 0 }
     }
 
     pub fn push(&mut self, dot: Dot, op: &OpRef<'_>) {
@@ -96,9 +109,9 @@ impl Group {
         out: &mut Outbox,
         now: Now,
     ) {
-        let group = std::mem::replace(self, Group::new(own.slot));
-        let ops = group.ops.into_bytes();
-        let batch = Batch { replica: own.slot, first: group.first, count: group.count, signature: [0; 64], ops: &ops };
+        let ops = std::mem::replace(&mut self.ops, OpWriter::new(own.slot, OwnSlots)).into_bytes();
+        let (first, count, prompt) = (self.first, std::mem::take(&mut self.count), std::mem::take(&mut self.prompt));
+        let batch = Batch { replica: own.slot, first, count, signature: [0; 64], ops: &ops };
         let mut full = OpWriter::new(own.slot, FullIds { replica_table: state.replica_table() });
         for (op, seq) in OpReader::new(&batch, OwnSlots).zip(batch.first..) {
             // This node's own ops always decode.
@@ -113,9 +126,9 @@ impl Group {
                 let only = Batch { first: batch.last(), ..batch };
                 (only.first, 1, only.encode_ops(std::slice::from_ref(last), OwnSlots))
             }
-            None => (group.first, group.count, ops),
+            None => (first, count, ops),
         };
-        self.sealed = Some(Sealed { first, count, ops, head, prompt: group.prompt });
+        self.sealed = Some(Sealed { first, count, ops, head, prompt });
         self.sent_us = now.mono_us;
         out.commit.touch();
         out.statistics.batches_sent += 1;
@@ -131,14 +144,41 @@ impl Group {
         config: &Config,
         out: &mut Outbox,
     ) {
-        let Some(Sealed { first, count, ops, head, prompt }) = self.sealed.take() else { return };
+        let Some(sealed) = self.sealed.take() else { return };
         // Neighbours that this node does not know as members yet get its own batches too.
         let mut to = tree.map(|tree| tree.passes_on(None, &own.id.node)).unwrap_or_default();
         to.extend(peers.neighbours().filter(|id| tree.is_none_or(|tree| !tree.knows(id))));
         if !to.is_empty() {
-            let batch = Batch { replica: own.slot, first, count, signature: own.keys.sign(&head), ops: &ops };
-            send_live(batch, prompt, &to, state, peers, config, out);
+            send_live(sealed.signed(own), sealed.prompt, &to, state, peers, config, out);
         }
+        if config.expiry.is_ephemeral {
+            self.keep(sealed);
+        }
+    }
+
+    fn keep(&mut self, sealed: Sealed) {
+        self.recent_bytes += sealed.ops.len();
+        self.recent.push_back(sealed);
+        while (self.recent.len() > RECENT_MAX || self.recent_bytes > RECENT_BYTES_MAX)
+            && let Some(oldest) = self.recent.pop_front()
+        {
+            self.recent_bytes -= oldest.ops.len();
+        }
+    }
+
+    /// The kept batches that a peer can apply if it has this node's ops up to `seq`.
+    pub(in crate::engine) fn recent_after(&self, seq: u64, own: &Identity) -> impl Iterator<Item = Batch<'_>> {
+        let lacked = self.recent.iter().skip_while(move |sealed| sealed.first <= seq);
+        lacked.scan(seq + 1, |next, sealed| {
+            (std::mem::replace(next, sealed.first + sealed.count as u64) == sealed.first).then(|| sealed.signed(own))
+        })
+    }
+}
+
+impl Sealed {
+    fn signed(&self, own: &Identity) -> Batch<'_> {
+        let Self { first, count, ref ops, ref head, .. } = *self;
+        Batch { replica: own.slot, first, count, signature: own.keys.sign(head), ops }
     }
 }
 

@@ -10,7 +10,7 @@ use folkmoot_core::clock::{HybridTime, NodeId};
 use folkmoot_core::engine::past::archive_record;
 use folkmoot_core::engine::rows::log::Contents;
 use folkmoot_core::history::archive::{
-    Archive, ArchiveError, Damage, Exchange, MemoryFiles, Output, Retention, Selection, Upkeep, View,
+    Archive, ArchiveError, Cut, Damage, Exchange, MemoryFiles, Output, Retention, Selection, Upkeep, View,
 };
 use folkmoot_fleet::alerts::Condition;
 use parking_lot::Mutex;
@@ -69,6 +69,7 @@ struct Health {
     unsaved: Option<(Instant, ArchiveError)>,
     failure: Option<ArchiveError>,
     damage: Option<Damage>,
+    cut: Option<Cut>,
 }
 
 pub(crate) struct HistoryThread {
@@ -139,7 +140,7 @@ impl Archiver {
             (None, Some(_)) => tracing::info!("the history can be saved again"),
             _ => {}
         }
-        (health.failure, health.damage) = (error, damage);
+        (health.failure, health.damage, health.cut) = (error, damage, upkeep.cut.clone());
     }
 
     pub fn conditions(&self, watchdog: &Watchdog) -> Vec<Condition> {
@@ -155,7 +156,7 @@ impl Archiver {
             );
             Condition::new("history_damaged", text)
         });
-        failure.chain(damage).collect()
+        failure.chain(damage).chain(health.cut.iter().map(too_short)).collect()
     }
 
     /// Adds the batches of the write-ahead log, because the node may have crashed before it saved them.
@@ -168,6 +169,25 @@ impl Archiver {
     }
 }
 
+fn too_short(Cut { kept_ms, age_ms, is_for_disk, busiest, .. }: &Cut) -> Condition {
+    let span = |ms: u64| format!("{:#}", jiff::SignedDuration::from_secs((ms / 1_000).cast_signed()));
+    let (limit, remedy) = if *is_for_disk {
+        ("its room on the disk", "Free some space")
+    } else {
+        ("`history_size`", "Raise `history_size`")
+    };
+    let writer = busiest.as_ref().map(|name| format!(". Most of it comes from {name}")).unwrap_or_default();
+    let text = format!(
+        "the history of all documents was cut to {} instead of {}, because it has filled {limit}{writer}",
+        span(*kept_ms),
+        span(*age_ms)
+    );
+    let advice =
+        format!("{remedy}, lower `history_age`, or declare busy fields with `history = false` in their schema");
+    let missing = age_ms.saturating_sub(*kept_ms) as f64 * 100.0 / (*age_ms).max(1) as f64;
+    Condition { value: Some(missing.floor()), advice: Some(advice), ..Condition::new("history_short", text) }
+}
+
 impl HistoryThread {
     /// Runs until [`Request::Stop`], or until the node breaks.
     pub fn run(mut self, node: &Arc<Runtime>) {
@@ -176,8 +196,13 @@ impl HistoryThread {
         let mut exchange = Exchange::new(PATIENCE_MS, rand::random());
         let (mut queries, mut readers, mut due) = (VecDeque::new(), Vec::new(), Instant::now() + TICK);
         let (mut activity, mut active_at, mut relief) = (0, Instant::now(), super::disk_budget::Relief::default());
+        let mut rests_until = Instant::now();
         loop {
             let request = self.requests.recv_timeout(due.saturating_duration_since(Instant::now()));
+            let is_at_rest = request.is_err()
+                && !exchange.is_fetching()
+                && active_at.elapsed() >= IDLE_AFTER
+                && Instant::now() < rests_until;
             let Ok(now) = node.replica.read_intact().map(|replica| replica.surroundings(node.now())) else { return };
             match request {
                 Ok(Request::Message { peer, message }) => exchange.handle(archive, peer, &message, &now),
@@ -195,7 +220,9 @@ impl HistoryThread {
                 Ok(Request::Stop) => return,
                 Ok(Request::Gap) | Err(_) => {}
             }
-            exchange.tick(archive, &now);
+            if !is_at_rest {
+                exchange.tick(archive, &now);
+            }
             for output in exchange.take_outputs() {
                 match output {
                     Output::Send { peer, message } => {
@@ -217,8 +244,13 @@ impl HistoryThread {
                 let state = || node.replica.read_intact().unwrap_or_else(|broken| resume_unwind(Box::new(broken)));
                 let snapshot = || state().base_snapshot();
                 let tick = || upkeep.tick(archive, &now, || snapshot().finish());
-                if let Err(error) = node.watchdog.watch(Operation::History, node.effects.history.write_bytes(), tick) {
-                    tracing::warn!(%error, "the upkeep of the history failed; trying again later");
+                if !is_at_rest {
+                    let bytes = node.effects.history.write_bytes();
+                    if let Err(error) = node.watchdog.watch(Operation::History, bytes, tick) {
+                        tracing::warn!(%error, "the upkeep of the history failed; trying again later");
+                    }
+                    let rest_ms = if upkeep.is_shrinking { 0 } else { upkeep.rest_ms() };
+                    rests_until = Instant::now() + Duration::from_millis(rest_ms);
                 }
                 bytes.store(upkeep.bytes, Ordering::Relaxed);
                 node.effects.history.check_health(node, upkeep);

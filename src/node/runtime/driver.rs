@@ -26,6 +26,7 @@ use crate::net;
 use crate::runtime::archive::{Archiver, HistoryThread, Request};
 use crate::runtime::attributes::relays;
 use crate::runtime::handle::Runtime;
+use crate::runtime::log_budget::LogBudget;
 use crate::runtime::names::name_of;
 use crate::store::{DataDir, Log, Store};
 
@@ -67,6 +68,7 @@ pub(crate) struct Effects {
     wake_us: watch::Sender<u64>,
     /// The time at which the timer wakes up by itself.
     armed_us: AtomicU64,
+    conflict_warnings: parking_lot::Mutex<LogBudget>,
 }
 
 /// The other ends of the channels in [`Effects`]. The threads that use them start once the node exists.
@@ -84,7 +86,8 @@ impl Effects {
         let (signed, unchecked) = mpsc::sync_channel(signatures::WAITING_MAX);
         let (checks, due) = tokio::sync::mpsc::channel(1);
         let (wake_us, woken) = watch::channel(0);
-        let effects = Self { net, history: history.0, disk, signed, checks, wake_us, armed_us: AtomicU64::new(0) };
+        let (armed_us, conflict_warnings) = Default::default();
+        let effects = Self { net, history: history.0, disk, signed, checks, wake_us, armed_us, conflict_warnings };
         (effects, Engines { history: history.1, disk: threads, signed: unchecked, checks: due, wake_us: woken })
     }
 
@@ -281,7 +284,14 @@ impl Runtime {
             Event::ConflictTurned(conflict) => self.announce_conflict(ConflictEvent::Changed, &conflict, replica),
             Event::ConflictEscalated(conflict) => {
                 let to = conflict.escalated.map_or("", To::name);
-                tracing::warn!(id = conflict.id, document = conflict.document, to, "a conflict waited for too long");
+                if self.may_warn_of_conflict() {
+                    tracing::warn!(
+                        id = conflict.id,
+                        document = conflict.document,
+                        to,
+                        "a conflict waited for too long"
+                    );
+                }
             }
             Event::ConflictOverdue(conflict) => self.announce_conflict(ConflictEvent::Overdue, &conflict, replica),
             Event::ConflictDetected(conflict) => self.on_conflict(&conflict, replica),
@@ -311,9 +321,17 @@ impl Runtime {
         let Conflict { id, document, class, .. } = conflict;
         let field = conflict.field.as_deref().or(conflict.rule.as_deref()).unwrap_or_default();
         match conflict.status.waits() {
-            true => tracing::warn!(id, document, field, class = class.name(), "a conflict waits for a decision"),
+            true if self.may_warn_of_conflict() => {
+                tracing::warn!(id, document, field, class = class.name(), "a conflict waits for a decision")
+            }
+            true => tracing::debug!(id, document, field, class = class.name(), "a conflict waits for a decision"),
             false => tracing::debug!(id, document, field, class = class.name(), "a resolver settled a conflict"),
         }
+    }
+
+    fn may_warn_of_conflict(&self) -> bool {
+        let notice = "further conflicts of this minute are not logged: see `folkmoot conflicts ls`";
+        self.effects.conflict_warnings.lock().take(self.started.elapsed(), notice)
     }
 
     /// Passes the members to the transport. The replica selects the members that need a link, and the transport keeps

@@ -184,6 +184,21 @@ async fn jobs_that_leave_at_once_keep_no_history_and_leave_no_gap_in_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn jobs_that_are_killed_at_once_leave_no_gap_in_the_history() {
+    let cluster = Cluster::start(1).await;
+    for number in 0..6 {
+        cluster[0].http.put("settings/main", json!({ "version": number })).await.ok();
+        let mut job = start_job(&cluster, number).await;
+        job.http.put(&format!("results/{number}?durability=replicas:2"), json!({ "ok": true })).await.ok();
+        job.kill();
+    }
+    let versions = cluster[0].http.get("/v1/history/settings/main").await.ok();
+    let complete = Vec::from_iter(versions["items"].as_array().unwrap().iter().map(|it| it["complete"] == true));
+    assert_eq!(complete, [true; 6], "{versions}");
+}
+
+#[tokio::test]
 #[ignore = "slow: waits for the rounds of the clean-up"]
 async fn expired_documents_are_freed_although_some_host_has_always_just_ended() {
     let cluster = Cluster::start(1).await;

@@ -13,6 +13,7 @@ use crate::engine::context::LinkContext;
 use crate::engine::members::peer::Link;
 use crate::engine::message::chunk::CellName;
 use crate::engine::message::{AskedClock, Compared, Goal, Message, Mode};
+use crate::engine::outgoing::send_live;
 use crate::engine::state::Listing;
 use crate::engine::state::compare::Scope;
 use crate::engine::work::Budget;
@@ -276,6 +277,9 @@ impl Server {
             return;
         };
         cx.out.statistics.serves += 1;
+        for batch in cx.group.recent_after(theirs.get(cx.own.slot), cx.own) {
+            send_live(batch, false, &[peer], &cx.state, cx.peers, cx.config, cx.out);
+        }
         let mut meet = cx.state.clock().clone();
         meet.meet(&theirs);
         let tombstones_above = repair.is_none().then(|| cx.state.floor().clone());

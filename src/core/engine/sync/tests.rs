@@ -222,3 +222,23 @@ fn a_slow_peer_gets_more_time_unless_a_faster_peer_waits() {
     puller.check_pulls(cx);
     assert_eq!(puller.current(), Some((other, 0)));
 }
+
+#[test]
+fn the_ops_that_an_ephemeral_node_wrote_without_a_link_arrive_as_batches() {
+    let mut world = world_of(2);
+    world.nodes[1].replica.config.expiry = crate::engine::Expiry::EPHEMERAL;
+    world.partition(&[0], &[1]);
+    let slot = world.replica(1).state().replica_table().slot(&world.replica(1).id()).unwrap();
+    let seq = |world: &TestCluster| world.replica(1).state().clock().get(slot);
+    let applied = |world: &TestCluster| world.replica(0).out.statistics.ops_applied;
+    let before = (seq(&world), applied(&world));
+    for n in 0..3 {
+        world.set(1, "jobs/a", "step", n);
+        world.run(100);
+    }
+    world.heal();
+    world.settle();
+    assert!(world.agree());
+    // Only the ops of batches get into the history.
+    assert_eq!(applied(&world) - before.1, seq(&world) - before.0);
+}

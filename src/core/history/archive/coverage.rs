@@ -1,14 +1,15 @@
 //! Tells which ops a view has, and which it lacks.
 //!
 //! The upkeep asks this every second, and a base has a span for each start of the cluster. So each base is turned into
-//! a clock once. The work then depends only on the replicas that have written since.
+//! a clock once, which shares its unchanged rows with the live clock. The work and the memory then depend only on the
+//! replicas that have written since.
 
 use std::sync::{Arc, Weak};
 
 use super::ranges::{Ranges, Span};
-use super::segment::Segment;
-use super::view::View;
-use crate::clock::{Clock, ReplicaTable};
+use super::segment::{Segment, Summary};
+use super::view::{Live, View};
+use crate::clock::{Clock, ReplicaId};
 
 /// A base holds the whole state, and a busy cluster has a new gap every few seconds. So the bases that close gaps may
 /// take this many bytes per millisecond, apart from their first bytes. That is half of the default retention.
@@ -16,23 +17,31 @@ const BASE_BYTES_PER_MS: u64 = 2;
 const FREE_BASE_BYTES: u64 = 128 << 10;
 const SPACING_MS_MAX: u64 = 3_600_000;
 
-/// The clocks of bases, in the slots of one node.
+/// The clocks of bases, in the slots of one node. Until it knows all replicas of a base, it has an unknown one instead.
 #[derive(Clone, Debug, Default)]
-pub(super) struct BaseClocks(Vec<(Weak<Segment>, Clock)>);
+pub(super) struct BaseClocks(Vec<(Weak<Segment>, Result<Clock, ReplicaId>)>);
 
 impl BaseClocks {
-    /// `None` if the base has ops of an unknown replica.
-    pub fn learn(&mut self, base: &Arc<Segment>, table: &ReplicaTable) -> Option<&Clock> {
-        let covered = &base.summary.covered;
-        let is_known = |span: &Span| span.first == 1 && table.slot(&span.replica).is_some();
-        if self.get(base).is_none() && covered.spans().iter().all(is_known) {
-            self.0.retain(|(base, _)| base.strong_count() > 0);
-            self.0.push((Arc::downgrade(base), covered.clock(table)));
+    /// `None` if the base has ops of an unknown replica, or cannot be read now.
+    pub fn learn(&mut self, base: &Arc<Segment>, live: &Live) -> Option<&Clock> {
+        let is_known = |replica: &ReplicaId| live.replica_table.slot(replica).is_some();
+        if self.get(base).is_none_or(|clock| clock.as_ref().is_err_and(is_known)) {
+            let covered = base.whole_summary().ok()?.covered;
+            let clock = match covered.spans().iter().find(|span| span.first > 1 || !is_known(&span.replica)) {
+                Some(span) => Err(span.replica),
+                None => {
+                    let (rows, mut shared) = (covered.clock(&live.replica_table), live.clock.clone());
+                    rows.differences(&live.clock).for_each(|(slot, seq, _)| shared.set(slot, seq));
+                    Ok(shared)
+                }
+            };
+            self.0.retain(|(other, _)| other.strong_count() > 0 && !std::ptr::eq(other.as_ptr(), Arc::as_ptr(base)));
+            self.0.push((Arc::downgrade(base), clock));
         }
-        self.get(base)
+        self.get(base)?.as_ref().ok()
     }
 
-    fn get(&self, base: &Arc<Segment>) -> Option<&Clock> {
+    fn get(&self, base: &Arc<Segment>) -> Option<&Result<Clock, ReplicaId>> {
         self.0.iter().find(|(known, _)| std::ptr::eq(known.as_ptr(), Arc::as_ptr(base))).map(|(_, clock)| clock)
     }
 }
@@ -45,9 +54,34 @@ impl View {
 
     /// The part of `ops` that the live clock covers.
     pub(super) fn wanted_of(&self, ops: &Ranges) -> Ranges {
-        let seq = |span: &Span| self.replica_table().slot(&span.replica).map_or(0, |slot| self.live.clock.get(slot));
-        Vec::from_iter(ops.spans().iter().map(|span| Span::new(span.replica, span.first, span.last.min(seq(span)))))
-            .into()
+        self.part_of(ops, &self.live.clock)
+    }
+
+    /// The part of `ops` that `clock` covers.
+    pub(super) fn part_of(&self, ops: &Ranges, clock: &Clock) -> Ranges {
+        let part = |span: &Span| Span::new(span.replica, span.first, span.last.min(self.seq(&span.replica, clock)));
+        Vec::from_iter(ops.spans().iter().map(part)).into()
+    }
+
+    fn seq(&self, replica: &ReplicaId, clock: &Clock) -> u64 {
+        self.replica_table().slot(replica).map_or(0, |slot| clock.get(slot))
+    }
+
+    /// True if a start contains all of `ops`.
+    pub(super) fn contains(&self, base: Option<&Arc<Segment>>, ops: &Ranges) -> bool {
+        let clock = self.clock_of(base);
+        ops.spans().iter().all(|span| span.last <= self.seq(&span.replica, &clock))
+    }
+
+    /// The whole summary of one of this view's bases.
+    pub(super) fn summary_of(&self, base: &Arc<Segment>) -> Summary {
+        Summary { covered: Ranges::of_clock(&self.clock_of(Some(base)), self.replica_table()), ..base.summary.clone() }
+    }
+
+    /// True if the segments with ops have everything that a base covers.
+    pub(super) fn has_ops_of(&self, base: &Arc<Segment>) -> bool {
+        let span = |(slot, seq)| Span::new(*self.replica_table().id(slot), 1, seq);
+        self.clock_of(Some(base)).iter().all(|row| self.kept.contains(span(row)))
     }
 
     /// The least time between two bases that only close gaps, in milliseconds.
@@ -58,8 +92,7 @@ impl View {
 
     /// The ops that a start contains.
     pub(super) fn clock_of(&self, base: Option<&Arc<Segment>>) -> Clock {
-        let Some(base) = base else { return Clock::new() };
-        self.base_clocks.get(base).cloned().unwrap_or_else(|| base.summary.covered.clock(self.replica_table()))
+        base.and_then(|base| self.base_clocks.get(base)?.clone().ok()).unwrap_or_default()
     }
 
     /// The ops that a read from this start lacks.

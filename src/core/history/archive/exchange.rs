@@ -386,7 +386,7 @@ impl Exchange {
             }
             Request::Ops(_) | Request::Base(..) => {
                 let segment = base.map_or_else(|| archive.draft(), Ok)?.finish(&bytes)?;
-                let summary = &segment.summary;
+                let summary = &segment.whole_summary().inspect_err(|_| segment.retire())?;
                 let is_wanted = match (&request, summary.kind) {
                     (Request::Ops(asked), Kind::Ops) => !summary.covered.is_empty() && asked.covers(&summary.covered),
                     (_, kind) => kind == Kind::Base && view.needs(summary),
@@ -397,7 +397,7 @@ impl Exchange {
                     self.ask_next_peer(now);
                     return Ok(());
                 }
-                verify(&segment).inspect_err(|_| segment.retire())?;
+                verify(&segment, &summary.covered).inspect_err(|_| segment.retire())?;
                 archive.insert(&[], segment);
                 let missing = archive.outline(now.live.clone()).to_ask(PORTION_REPLICAS);
                 if !missing.is_empty() {
@@ -424,7 +424,8 @@ impl Exchange {
 }
 
 fn received(bytes: &[u8]) -> Result<Arc<Segment>> {
-    Segment::open(Source::Memory(bytes.to_vec())).and_then(|segment| verify(&segment).map(|()| segment))
+    let segment = Segment::open(Source::Memory(bytes.to_vec()))?;
+    verify(&segment, &segment.whole_summary()?.covered).map(|()| segment)
 }
 
 impl View {
@@ -455,7 +456,21 @@ impl View {
         base.at >= self.retained_from()
             && !self.has_base_near(base.at)
             && self.wanted_of(&base.covered).covers(&base.covered)
-            && own.all(|own| !own.map_or(lacked.is_empty(), |own| own.summary.covered.covers(&lacked)))
+            && own.all(|own| !self.contains(own, &lacked))
+    }
+
+    /// The bases that a peer without history needs. Each names every start that the cluster has seen, so this leaves out
+    /// those that only make reads faster. The newest one stays, because it may have the result of a repair.
+    fn bases_to_send(&self) -> impl Iterator<Item = &Arc<Segment>> {
+        let has_all_fields = self.all.iter().all(|segment| self.live.omitted.covers(&segment.summary.omitted));
+        let is_spare = move |at: usize| {
+            let earlier = at.checked_sub(1).filter(|_| at + 1 < self.bases.len()).map(|at| &self.bases[at]);
+            let is_enough = |earlier: &Arc<Segment>| {
+                earlier.summary.exact_from <= self.bases[at].summary.exact_from && self.is_whole(Some(earlier))
+            };
+            has_all_fields && earlier.is_some_and(is_enough)
+        };
+        self.bases.iter().enumerate().filter(move |(at, _)| !is_spare(*at)).map(|(_, base)| base)
     }
 
     /// True if an own base comes soon after this time, or will come by itself. Each peer closes a gap at another
@@ -473,8 +488,8 @@ fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Bod
     let bytes = match request {
         Request::Catalog(asked) => {
             let bases = view.bases.iter().map(|base| {
-                let Summary { kind, at, exact_from, ref covered, .. } = base.summary;
-                Summary { kind, at, exact_from, ..Summary::of_ops(asked.within(covered)) }
+                let Summary { kind, at, exact_from, .. } = base.summary;
+                Summary { kind, at, exact_from, ..Summary::of_ops(view.part_of(asked, &view.clock_of(Some(base)))) }
             });
             Ok(encode_serde(&(asked.within(&view.kept), Vec::from_iter(bases))))
         }
@@ -488,7 +503,7 @@ fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Bod
             rewrite(&segments, &Selection::default(), Summary::of_ops(covered_by(&segments).within(wanted)))
         }
         Request::Base(at, covered) => {
-            let base = view.bases.iter().find(|base| base.summary.at == *at && base.summary.covered.covers(covered));
+            let base = view.bases.iter().find(|base| base.summary.at == *at && view.contains(Some(base), covered));
             let base = base.ok_or(ArchiveError::Unavailable)?;
             // Otherwise this node would never notice the damage, and would send the base again and again.
             base.index.blocks.iter().try_for_each(|block| base.block(block).map(drop))?;
@@ -497,8 +512,14 @@ fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Bod
         Request::Query(_) if !archive.keeps_history() => Err(ArchiveError::Unavailable),
         Request::Query(selection) => {
             let mut reply = Writer::new();
-            for segment in view.ops.iter().chain(&view.bases).chain(&view.horizon) {
-                reply.slice(&reduced(segment, selection)?);
+            let ops = view.ops.iter().map(|ops| (ops, ops.summary.clone()));
+            let bases = view.bases_to_send().map(|base| (base, view.summary_of(base)));
+            // The peer needs only the time of the horizon.
+            let horizon = view.horizon.iter().map(|horizon| {
+                (horizon, Summary { kind: Kind::Horizon, at: horizon.summary.at, ..Summary::of_ops(Ranges::default()) })
+            });
+            for (segment, summary) in ops.chain(bases).chain(horizon) {
+                reply.slice(&rewrite(std::slice::from_ref(segment), selection, summary)?);
                 if reply.bytes.len() > QUERY_BYTES_MAX {
                     return Err(ArchiveError::Unavailable);
                 }
@@ -507,10 +528,6 @@ fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Bod
         }
     };
     Ok(Body::Built(Source::Memory(bytes?)))
-}
-
-fn reduced(segment: &Arc<Segment>, selection: &Selection) -> Result<Vec<u8>> {
-    rewrite(std::slice::from_ref(segment), selection, segment.summary.clone())
 }
 
 #[cfg(test)]

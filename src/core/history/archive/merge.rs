@@ -139,11 +139,11 @@ fn is_in(ranges: &Ranges, op: &PastOp<'_>, table: &ReplicaTable) -> bool {
     ranges.contains(Span::new(*table.id(dot.slot()), dot.seq(), dot.seq()))
 }
 
-/// Checks every op of a segment that came from a peer.
-pub fn verify(segment: &Arc<Segment>) -> Result<()> {
+/// Checks every op of a segment that came from a peer. `covered` is from its whole summary.
+pub fn verify(segment: &Arc<Segment>, covered: &Ranges) -> Result<()> {
     let segments = std::slice::from_ref(segment);
     let (table, mut previous) = (replicas_of(segments), String::new());
-    let is_valid = |op: &PastOp<'_>| CellKey::decode(op.key).is_some() && is_in(&segment.summary.covered, op, &table);
+    let is_valid = |op: &PastOp<'_>| CellKey::decode(op.key).is_some() && is_in(covered, op, &table);
     let mut merge = Merge::new(segments, &table, &Selection::default(), Clock::new());
     while let Some((document, ops)) = merge.next_document()? {
         check_name(document)?;

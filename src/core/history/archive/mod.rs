@@ -39,5 +39,5 @@ pub use merge::Selection;
 pub use segment::Omitted;
 pub use store::{Archive, Damage};
 pub use timeline::Timeline;
-pub use upkeep::{Retention, Space, Surroundings, Upkeep};
+pub use upkeep::{Cut, Retention, Space, Surroundings, Upkeep};
 pub use view::{Changed, Flaw, Live, Past, View};

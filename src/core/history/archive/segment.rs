@@ -152,7 +152,7 @@ pub struct Index {
 pub struct Block {
     pub last_document: String,
     offset: usize,
-    len: usize,
+    pub len: usize,
     raw_len: usize,
     checksum: u64,
 }
@@ -187,6 +187,8 @@ impl Source {
 
 #[derive(Debug)]
 pub struct Segment {
+    /// For a base, `covered` is empty here. It names every start that the cluster has seen, which is too much to keep
+    /// in memory for each base. Ask the view, or read the [whole summary](Segment::whole_summary).
     pub summary: Summary,
     pub index: Index,
     pub source: Source,
@@ -197,6 +199,19 @@ pub struct Segment {
 
 impl Segment {
     pub fn open(source: Source) -> Result<Arc<Self>> {
+        let (mut summary, index) = Self::read_description(&source)?;
+        if summary.kind == Kind::Base {
+            summary.covered = Ranges::default();
+        }
+        Ok(Arc::new(Self { summary, index, source, is_retired: AtomicBool::new(false), damage: OnceLock::new() }))
+    }
+
+    /// Reads the summary again.
+    pub fn whole_summary(&self) -> Result<Summary> {
+        Self::read_description(&self.source).map(|(summary, _)| summary)
+    }
+
+    fn read_description(source: &Source) -> Result<(Summary, Index)> {
         let end = source.bytes().saturating_sub(FOOTER_BYTES);
         let footer = source.read(end, FOOTER_BYTES)?;
         let mut footer = Reader::new(&footer);
@@ -209,8 +224,7 @@ impl Segment {
         let description = source.read_checked(end.saturating_sub(len), len, checksum)?;
         let (summary, index, origin) = decode::<(Summary, Index, Ranges)>(&description)
             .or_else(|_| decode(&description).map(|(summary, index)| (summary, index, Ranges::default())))?;
-        let summary = Summary { origin, ..summary };
-        Ok(Arc::new(Self { summary, index, source, is_retired: AtomicBool::new(false), damage: OnceLock::new() }))
+        Ok((Summary { origin, ..summary }, index))
     }
 
     /// The decompressed bytes of a block. Retires the segment if it is damaged.

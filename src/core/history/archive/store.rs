@@ -178,10 +178,13 @@ impl Archive {
         self.drop_retired(segments);
         let mut batches = std::mem::take(&mut *locked(&self.waiting)).batches;
         if !batches.is_empty() {
-            let summaries =
-                segments.iter().map(|segment| &segment.summary).filter(|summary| summary.kind != Kind::Base);
-            let known = Ranges::union(summaries.map(|summary| &summary.covered));
-            batches.retain(|(span, _)| !known.contains(*span));
+            let covered = |kind| {
+                segments.iter().filter(move |it| it.summary.kind == kind).map(|segment| &segment.summary.covered)
+            };
+            // A horizon names every start that the cluster has seen, so it stays out of the union.
+            let kept = Ranges::union(covered(Kind::Ops));
+            let known = Vec::from_iter(covered(Kind::Horizon).chain([&kept]));
+            batches.retain(|(span, _)| !known.iter().any(|known| known.contains(*span)));
         }
         let mut unsaved: Vec<_> = segments.extract_if(.., |segment| !segment.is_saved()).collect();
         if !batches.is_empty() {

@@ -441,3 +441,15 @@ fn a_handover_ends_when_the_heir_has_fetched_the_ops() {
     heir.talk(Exchange::new(100, 0), std::slice::from_ref(&leaver));
     assert!(is_done());
 }
+
+#[test]
+fn a_node_without_history_gets_every_version_from_two_bases() {
+    let peer = Host::new(Retention { base_ms: 30, ..FOREVER }, 20);
+    assert!(peer.view().bases.len() > 4);
+    let asker = Host { archive: Archive::default(), ..Host::new(FOREVER, 20) };
+    let mut exchange = Exchange::new(100, 0);
+    assert!(exchange.query(Selection::default(), HybridTime(0)));
+    let view = asker.talk(exchange, &[peer]).unwrap();
+    assert_eq!(view.bases.len(), 2);
+    assert!((1..=20).all(|seq| read(&view, 10 * seq) == Some(seq)));
+}

@@ -23,6 +23,11 @@ const LARGE_BYTES: usize = 4 << 20;
 const SMALL_BASE_BYTES: u64 = 1 << 20;
 /// A larger base waits until the new ops have this fraction of its size.
 const BASE_TO_OPS: u64 = 4;
+/// A tick visits every replica that has written within the retention, so an idle node ticks only once a minute.
+const REST_MS_MAX: u64 = 60_000;
+
+/// A [`Cut`] stays known for at least this long, so that a person sees its alert.
+const CUT_KNOWN_MS_MIN: u64 = 15 * 60_000;
 
 /// Says how much history a node keeps. The lower of the two limits applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +54,21 @@ pub struct Space {
     pub spare_bytes: i64,
     /// The history does not shrink below this size.
     pub kept_bytes: u64,
+}
+
+/// The last deletion of history for lack of room.
+#[derive(Clone, Debug)]
+pub struct Cut {
+    /// How far the history reached back afterwards.
+    pub kept_ms: u64,
+    /// How far it should reach back.
+    pub age_ms: u64,
+    /// True if the disk was the limit, and false if [`Retention::bytes`] was.
+    pub is_for_disk: bool,
+    /// The document that has caused most of the history, if there is one.
+    pub busiest: Option<String>,
+    /// If the writes go on, the next cut comes before this monotonic time.
+    known_until_ms: u64,
 }
 
 /// The state of the node at one tick.
@@ -93,6 +113,8 @@ pub struct Upkeep {
     pub is_disk_full: bool,
     /// True if the last tick has deleted history for its size, or has prepared that.
     pub is_shrinking: bool,
+    /// Set while the size of the history keeps it shorter than its retention.
+    pub cut: Option<Cut>,
     /// The last error. It stays until all due work is done.
     pub failure: Option<ArchiveError>,
 }
@@ -118,13 +140,20 @@ impl Upkeep {
             space,
             is_disk_full: false,
             is_shrinking,
+            cut: None,
             failure,
         }
+    }
+
+    /// While nothing is written, the ticks may be this far apart, in milliseconds.
+    pub fn rest_ms(&self) -> u64 {
+        REST_MS_MAX.min(self.retention.base_ms / 4)
     }
 
     /// Does the work that is due. Call this about once a second.
     pub fn tick(&mut self, archive: &Archive, now: &Surroundings, snapshot: impl FnOnce() -> Snapshot) -> Result<()> {
         self.is_shrinking = false;
+        self.cut.take_if(|cut| cut.known_until_ms <= now.mono_ms);
         if now.mono_ms < self.paused_until_ms {
             return Ok(());
         }
@@ -178,7 +207,14 @@ impl Upkeep {
         let horizon = self.new_horizon(view, now);
         self.is_shrinking = self.bytes as u64 > self.bytes_max() && (horizon.is_some() || self.snapshot.is_some());
         if let Some(base) = horizon {
-            return expire(archive, view, &base.summary);
+            if self.is_shrinking {
+                let (age_ms, kept_ms) = (self.retention.age_ms, now.wall_ms.saturating_sub(base.summary.at.ms()));
+                let known_until_ms = now.mono_ms + kept_ms.min(age_ms).max(CUT_KNOWN_MS_MIN);
+                let busiest = busiest(view).or_else(|| self.cut.take().filter(|_| view.ops.is_empty())?.busiest);
+                let is_for_disk = self.bytes_max() < self.retention.bytes;
+                self.cut = Some(Cut { kept_ms, age_ms, is_for_disk, busiest, known_until_ms });
+            }
+            return expire(archive, view, &view.summary_of(base));
         }
         match self.snapshot.take_if(|snapshot| now.live.clock.covers_all(&snapshot.live.clock)) {
             Some(snapshot) => self.add_base(archive, view, snapshot, now)?,
@@ -211,9 +247,8 @@ impl Upkeep {
             }
             return is_due;
         }
-        let is_later = |ops: &&Arc<Segment>| {
-            start.is_none_or(|base| !base.summary.covered.covers(&view.wanted_of(&ops.summary.covered)))
-        };
+        let is_later =
+            |ops: &&Arc<Segment>| start.is_none() || !view.contains(start, &view.wanted_of(&ops.summary.covered));
         let later = view.ops.iter().filter(is_later);
         let since = start.map(|base| base.summary.at).or(later.clone().map(|ops| ops.index.earliest).min());
         let is_older = |ms: u64| since.is_some_and(|since| since.ms().saturating_add(ms) <= now.wall_ms);
@@ -247,6 +282,17 @@ impl Upkeep {
     }
 }
 
+/// The document with more than half of the ops' size. A busy document ends each block that has its ops, so the indexes
+/// of the segments are enough.
+fn busiest(view: &View) -> Option<String> {
+    let (mut by_document, mut all) = (BTreeMap::<&str, usize>::new(), 0);
+    for block in view.ops.iter().flat_map(|ops| &ops.index.blocks) {
+        *by_document.entry(&block.last_document).or_default() += block.len;
+        all += block.len;
+    }
+    by_document.into_iter().find(|(_, bytes)| *bytes > (all / 2).max(SMALL_BYTES)).map(|(name, _)| name.to_owned())
+}
+
 /// Deletes the history before a base.
 fn expire(archive: &Archive, view: &View, base: &Summary) -> Result<()> {
     let is_expired = |segment: &&Arc<Segment>| match (segment.summary.kind, &segment.summary.covered) {
@@ -265,7 +311,7 @@ fn expire(archive: &Archive, view: &View, base: &Summary) -> Result<()> {
 fn to_merge(view: &View) -> impl Iterator<Item = Vec<Arc<Segment>>> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for ops in view.ops.iter().filter(|ops| ops.is_saved() && ops.index.raw_bytes() < LARGE_BYTES) {
-        let base = view.bases.iter().position(|base| base.summary.covered.covers(&ops.summary.covered));
+        let base = view.bases.iter().position(|base| view.contains(Some(base), &ops.summary.covered));
         let size = (ops.index.raw_bytes() / SMALL_BYTES).checked_ilog(FAN_IN);
         groups.entry((base, size)).or_default().push(ops.clone());
     }

@@ -75,7 +75,7 @@ impl View {
     pub(super) fn new(live: Live, segments: &[Arc<Segment>], waiting: &Ranges, clocks: &mut BaseClocks) -> Self {
         let of = |kind| segments.iter().filter(move |segment| segment.summary.kind == kind).cloned();
         let is_valid = |base: &Arc<Segment>| {
-            clocks.learn(base, &live.replica_table).is_some_and(|clock| live.clock.covers_all(clock))
+            clocks.learn(base, &live).is_some_and(|clock| live.clock.covers_all(clock))
                 || live.flaw == Some(Flaw::DiscardedReturn)
         };
         let (ops, mut bases) = (Vec::from_iter(of(Kind::Ops)), Vec::from_iter(of(Kind::Base).filter(is_valid)));
@@ -203,8 +203,7 @@ impl View {
     }
 
     pub(super) fn read_from(&self, base: Option<&Arc<Segment>>, at: HybridTime, is_complete: bool) -> Past<'_> {
-        let later =
-            self.ops.iter().filter(|ops| base.is_none_or(|base| !base.summary.covered.covers(&ops.summary.covered)));
+        let later = self.ops.iter().filter(|ops| base.is_none() || !self.contains(base, &ops.summary.covered));
         let mut segments: Vec<_> = base.into_iter().chain(later).cloned().collect();
         let mut omitted = self.live.omitted.clone();
         segments.iter().for_each(|segment| omitted.extend(&segment.summary.omitted));
@@ -305,7 +304,7 @@ impl View {
         let overlaps =
             |segment: &&Arc<Segment>| segment.index.earliest <= *range.end() && *range.start() <= segment.index.latest;
         // Only a base knows the values whose ops are missing.
-        let bases = self.bases.iter().filter(|base| !self.kept.covers(&base.summary.covered));
+        let bases = self.bases.iter().filter(|base| !self.has_ops_of(base));
         self.ops.iter().chain(bases).filter(overlaps).cloned().collect()
     }
 
