@@ -11,7 +11,6 @@ use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::forgetting::MARKS;
 use folkmoot_core::engine::paxos::request::GUARD;
 use folkmoot_fleet::cache::Cache;
-use folkmoot_fleet::capacity::ESCROW;
 use folkmoot_fleet::tasks::Tasks;
 use folkmoot_fleet::upkeep::{UpkeepHost, records};
 use folkmoot_fleet::{messages, workers};
@@ -36,6 +35,7 @@ fn is_about_member(replica: &Replica, name: &str) -> bool {
     match name.split_once('/') {
         Some((workers::COLLECTION, id)) => workers::node_of(replica, id).is_some_and(stays),
         Some(("members", id)) => id.starts_with(MARKS) || id.parse().is_ok_and(stays),
+        // A fence belongs to a row of the clock: it says where that row ends.
         other => matches!(other, Some(("replicas", _))),
     }
 }
@@ -70,13 +70,10 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
         let allowed = |node| if replica.members().is_forgotten(node) { BYTES_PER_MARK } else { BYTES_PER_START };
         let most: usize = state.replica_table().iter().map(|(_, id)| allowed(&id.node)).sum();
         let bytes: usize = documents().map(|(name, document)| name.len() + document.bytes()).sum();
-        // The workload deletes capacities on which nodes still have rights.
-        let has_limits = |name: &str| ballots.acceptor().guard(name).is_some_and(|it| it.fields.get(ESCROW).is_some());
-        let of_members = |name: &str| is_about_member(replica, name) || has_limits(name);
         let registers = ballots
             .acceptor()
             .registers()
-            .filter(|(name, _)| name.strip_prefix(GUARD).is_some_and(|it| !of_members(it)));
+            .filter(|(name, _)| name.strip_prefix(GUARD).is_some_and(|it| !is_about_member(replica, it)));
         let indexes = replica.indexes().iter().filter(|(of, _)| !state.collections().any(|(name, _)| name == *of));
         let counts = [
             ("tombstones", state.counts().tombstones),

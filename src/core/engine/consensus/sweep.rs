@@ -34,8 +34,8 @@ use super::freed::has_document;
 use super::owners::are_of_predecessor;
 use super::state::Action;
 use super::{Consensus, Context};
-use crate::clock::{Clock, NodeId};
-use crate::crdt::quorum;
+use crate::clock::{Clock, NodeId, ReplicaId};
+use crate::crdt::{Value, quorum};
 use crate::document::decided::{decided_cells, plan_decided};
 use crate::document::view::{EXISTENCE_KEY, exists};
 use crate::document::{CellRef, Document};
@@ -394,9 +394,18 @@ impl Consensus {
 /// True if the decided fields stay although their document is deleted.
 fn is_kept(name: &str, guard: &Guard, cx: &Context<'_>) -> bool {
     match name.split_once('/') {
-        // Nodes can still use their rights, until the capacity is cleared.
-        Some(("capacity", _)) => guard.fields.iter().any(|(_, decided)| decided.value.is_some()),
+        // A node that lacks the deletion can still use its right.
+        Some(("capacity", _)) => {
+            holders_of_rights(guard).any(|node| cx.overview.away.contains(&node) || cx.members.has_expired(&node))
+        }
         Some(("members", id)) => !id.parse().is_ok_and(|node| cx.members.is_forgotten(&node)),
         other => matches!(other, Some(("replicas", _))),
     }
+}
+
+/// The nodes with a right in the register of a worker's capacity.
+fn holders_of_rights(guard: &Guard) -> impl Iterator<Item = NodeId> {
+    let values = guard.fields.iter().filter_map(|(_, decided)| Value::decode(decided.value.as_deref()?).ok());
+    let rights = values.filter_map(|escrow| escrow.into_json().get("rights")?.as_object().cloned()).flatten();
+    rights.filter_map(|(replica, _)| Some(replica.parse::<ReplicaId>().ok()?.node))
 }
