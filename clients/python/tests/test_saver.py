@@ -227,7 +227,7 @@ def test_reads_on_both_sides_of_a_cut_succeed_and_make_no_conflicts() -> None:
 
 
 @pytest.mark.parametrize("first", [{"file": random.randbytes(9_000)}, {"deltas": [1]}])
-def test_a_thread_that_has_lost_a_part_expires_as_a_whole(nodes: list[str], first: dict[str, Any]) -> None:
+def test_a_thread_that_has_lost_a_part_begins_afresh(nodes: list[str], first: dict[str, Any]) -> None:
     with folkmoot.connect(nodes[0]) as client:
         saver = FolkmootSaver(client, collection=(name := f"lost-{[*first][0]}"))
         chat: Any = StateGraph(State).add_node("work", lambda state: {"steps": ["turn"]})
@@ -239,7 +239,18 @@ def test_a_thread_that_has_lost_a_part_expires_as_a_whole(nodes: list[str], firs
         for document in swept:
             client.delete(document)
         assert chat.invoke({"steps": []}, THREAD).get("deltas", []) == []
-        assert chat.get_state(THREAD).values["steps"] == ["turn"] and len(list(saver.list(THREAD))) == 3
+        assert chat.get_state(THREAD).values["steps"] == ["turn"]
+
+
+def test_a_read_after_a_wrong_checkpoint_id_deletes_nothing(nodes: list[str]) -> None:
+    with folkmoot.connect(nodes[0]) as client:
+        saver = FolkmootSaver(client, collection="wrong-id")
+        chat: Any = StateGraph(State).add_node("work", lambda state: {"steps": ["turn"]})
+        chat = chat.add_edge(START, "work").compile(saver)
+        chat.invoke({"deltas": [1]}, THREAD)
+        wrong = {"configurable": {**THREAD["configurable"], "checkpoint_id": "1ef00000-0000-6000-8000-000000000000"}}
+        chat.invoke({"deltas": [2]}, wrong)
+        assert chat.get_state(THREAD).values["deltas"] == [2] and len(list(saver.list(THREAD))) == 6
 
 
 def test_a_sweep_does_not_move_to_a_node_that_lags(monkeypatch: pytest.MonkeyPatch) -> None:

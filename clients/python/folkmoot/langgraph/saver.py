@@ -218,8 +218,6 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
                     continue
             if loaded := await threads.load(record, continues):
                 yield loaded
-            elif continues and not record["ns"]:
-                await threads.delete(record["thread"])
             if (count := count + bool(loaded or continues)) == limit:
                 return
 

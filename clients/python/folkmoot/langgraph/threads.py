@@ -193,6 +193,9 @@ class Threads:
         oldest, lacking = checkpoint, set(checkpoint["deltas"] if continues else ())
         while (lacking := lacking - set(oldest["values"])) and oldest["parent"]:
             if not (parent := await self.checkpoint({**oldest, "id": oldest["parent"]})):
+                # A sweep leaves nothing older. Otherwise a caller has named a checkpoint that does not exist.
+                if [it async for it in self.checkpoints(oldest["thread"], oldest["ns"], oldest["id"])]:
+                    break
                 raise Incomplete(checkpoint)
             oldest = parent
         return [(it, await self.values(it)) for it in [checkpoint, *await self.writes(checkpoint)]]
