@@ -172,6 +172,12 @@ impl History {
         let selection = Selection::document(address.as_str());
         let state = self.state_at(&selection, at).await?;
         let (mut items, _) = block_in_place(|| state.reader().page(&selection, 1))?;
+        // A deletion leaves no entry behind, so only its op has the stamp.
+        if let Some(view) = state.view.as_ref().filter(|_| items.is_empty()) {
+            let until = HybridTime(0)..=state.coverage.at.0;
+            let last = block_in_place(|| view.newest_changes(&selection, until, |_, _| true, 1))?;
+            state.has_undated.fetch_or(last.first().is_some_and(|it| tells_no_time(it.at)), Ordering::Relaxed);
+        }
         Ok((items.pop().map(|(_, resolved)| resolved), state.coverage_of_read()))
     }
 
@@ -233,7 +239,11 @@ impl History {
 }
 
 fn is_undated(document: &Document) -> bool {
-    document.cells().flat_map(|cell| cell.entries()).any(|entry| entry.at.is_raised() || entry.at.ms() < FIRST_WRITE_MS)
+    document.cells().flat_map(|cell| cell.entries()).any(|entry| tells_no_time(entry.at))
+}
+
+fn tells_no_time(stamp: HybridTime) -> bool {
+    stamp.is_raised() || stamp.ms() < FIRST_WRITE_MS
 }
 
 /// Copies documents of the live state. A copy shares its pages with the original.
