@@ -1,4 +1,4 @@
-//! Turns the records of the audit into sentences. They name no time of day, because only the reader knows its time zone.
+//! Turns the records of the audit into sentences. They name no time of day, because the time zone is unknown.
 
 use folkmoot_core::history::audit::{HOSTS, Kind, Record};
 use folkmoot_fleet::vms::ONE_HOST;

@@ -33,7 +33,7 @@ async fn one_command_tells_which_host_was_lost_and_where_its_vm_went() {
     let killed = jiff::Timestamp::now().as_millisecond();
     run(&cluster[1], "vm run web --worker node-1 --lease 10m --wait 30s").await;
 
-    let story = ["node-2 is unreachable", "VM web moved from node-2 to node-1", "vm_unconfirmed (warning)"];
+    let story = ["node-2 is unreachable, after", "VM web moved from node-2 to node-1", "vm_unconfirmed (warning)"];
     tells(&cluster[0], "history audit ls --host node-2", &story).await;
     let of_other = run(&cluster[0], "history audit ls --host node-1").await;
     assert!(of_other.contains(story[1]) && !of_other.contains(story[0]), "{of_other}");

@@ -62,8 +62,10 @@ impl Timeline {
         let new = unreachable.iter().filter(|node| !self.lost.contains_key(*node));
         let new = new.filter(|node| !members.is_ephemeral(node) || runs_vms(node));
         self.missed = new.map(|node| (*node, self.missed.get(node).copied().unwrap_or(now.mono_ms()))).collect();
-        let is_due = |since_ms: u64| now.mono_ms() >= START_MS.max(since_ms + LOST_MS);
-        let lost = self.missed.extract_if(.., |_, since_ms| is_due(*since_ms));
+        let was_met = |node: &NodeId| replica.peers().get(node).is_some_and(|peer| peer.replica.is_some());
+        let lost = self.missed.extract_if(.., |node, since_ms| {
+            now.mono_ms() >= *since_ms + LOST_MS && (now.mono_ms() >= START_MS || was_met(node))
+        });
         let lost = Vec::from_iter(lost.map(|(node, _)| (node, silent_since_ms(replica, &node, now))));
         let ended = self.lost.extract_if(.., |node, _| !unreachable.contains(node));
         let back = Vec::from_iter(ended.filter(|(node, _)| members.is_present(node)));

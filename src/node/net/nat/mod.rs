@@ -4,8 +4,8 @@
 //! it. If it is behind a NAT and cannot dial a member, it asks a *relay* for a *circuit*. The relay is a member with
 //! direct links to both. It joins two streams, and copies their bytes. A circuit takes the place of a TCP socket: the
 //! two ends check the cluster key and each other's id, and encrypt everything. A direct connection replaces a circuit
-//! as soon as there is one. Any node also asks for a circuit to a member that a voter reaches and it does not, as when a
-//! firewall separates the two.
+//! as soon as there is one. Any node also asks for a circuit to a member that a voter reaches and it does not, as when
+//! a firewall separates the two.
 //!
 //! | | |
 //! |---|---|
