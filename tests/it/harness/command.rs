@@ -94,9 +94,18 @@ pub async fn run(args: &[&str], limit: Duration) -> Ended {
 
 /// Like [`run`], with environment variables, and with text for stdin.
 pub async fn run_with_input(args: &[&str], variables: &[(&str, &str)], input: &str, limit: Duration) -> Ended {
+    run_command(program(), args, variables, input, limit).await
+}
+
+pub(super) async fn run_command(
+    mut command: Command,
+    args: &[&str],
+    variables: &[(&str, &str)],
+    input: &str,
+    limit: Duration,
+) -> Ended {
     let dir = tempfile::tempdir().unwrap();
     let stream = |name: &str| std::fs::File::create(dir.path().join(name)).unwrap();
-    let mut command = program();
     command.args(args).envs(variables.iter().copied());
     command.stdin(Stdio::piped()).stdout(stream("out")).stderr(stream("err"));
     let mut child = Reaped(command.spawn().unwrap());

@@ -11,7 +11,7 @@ use folkmoot_lab::processes::HostNetwork;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 
-use super::command::{Ended, Reaped, program_at, program_in, program_path, run_with_input};
+use super::command::{Ended, Reaped, program_at, program_in, program_path, run_command, run_with_input};
 use super::http::Http;
 use super::wait::{eventually, until};
 
@@ -161,7 +161,7 @@ impl Launch {
         let args = self.args();
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         let variables: Vec<_> = self.variables.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        run_with_input(&args, &variables, "", READY_TIMEOUT).await
+        run_command(program_at(&self.program), &args, &variables, "", READY_TIMEOUT).await
     }
 }
 
