@@ -61,7 +61,7 @@ pub struct CollectionSchemas {
 /// What a schema would do to the documents that exist.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SchemaEffect {
-    /// The number of documents that it would delete at once.
+    /// The number of documents that it would delete within 15 minutes.
     pub deleted: u64,
     /// The number of documents that would begin to break a rule.
     pub broken: u64,

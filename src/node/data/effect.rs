@@ -34,6 +34,9 @@ const STEPS_MAX: u64 = 1 << 24;
 const TIME_MAX: Duration = Duration::from_secs(20);
 /// If the steps end before this many documents, each takes over a millisecond, and the check proves little.
 const CHECKED_MIN: u64 = 3_000;
+/// A deletion within this time counts too, because the documents may all be new. It covers a week in seconds that is
+/// taken for milliseconds.
+const SOON_MS: u64 = 15 * 60_000;
 /// The number of documents whose ages are read while writers wait.
 const AGES_AT_ONCE: usize = 256;
 
@@ -112,9 +115,10 @@ fn of_schema(node: &DataNode, turn: &Turn, collection: &str, schema: Schema) -> 
     if deleted.count > 0 {
         let ttl_ms = schema.fields.values().filter_map(|field| field.ttl_ms).max().unwrap_or(0);
         findings.push(format!(
-            "It would delete {} of {all} documents at once, such as {}, because they are older than `ttl_ms`. That is \
-             in milliseconds, so {ttl_ms} means {:#}",
+            "It would delete {} of {all} documents at once or within {} minutes, such as {}. `ttl_ms` is in \
+             milliseconds, so {ttl_ms} means {:#}",
             deleted.count,
+            SOON_MS / 60_000,
             deleted.examples.join(", "),
             jiff::SignedDuration::from_millis(ttl_ms.try_into().unwrap_or(i64::MAX))
         ));
@@ -144,7 +148,7 @@ fn of_schema(node: &DataNode, turn: &Turn, collection: &str, schema: Schema) -> 
     Ok(SchemaEffect { deleted: deleted.count, broken: broken.count.min(all as u64), findings, needs_force })
 }
 
-/// The documents that have expired by the new schema, but not by the active one.
+/// The documents that have expired by the new schema, or soon will, but not by the active one.
 fn deleted(
     node: &DataNode,
     turn: &Turn,
@@ -161,7 +165,8 @@ fn deleted(
         turn.check()?;
         let (now, replica, from) = (node.now(), node.inner.replica.read(), after.take());
         for (name, document) in replica.state().visible(&prefix, from.as_deref()).take(AGES_AT_ONCE) {
-            if has_expired(&replica, document, &new, now) && !has_expired(&replica, document, &old, now) {
+            let expires = |by: &[(&str, u64)], within_ms| expires_within(&replica, document, by, within_ms, now);
+            if [0, SOON_MS].into_iter().any(|ms| expires(&new, ms) && !expires(&old, ms)) {
                 deleted.add(|| name.to_string());
             }
             after = Some(name.clone());
@@ -179,8 +184,9 @@ pub(super) fn times_to_live(schema: &Schema) -> Vec<(&str, u64)> {
 }
 
 /// This uses the highest known age, also that by the stamps. The deletion waits for proof, so it can come later.
-fn has_expired(replica: &Replica, document: &Document, times_to_live: &[(&str, u64)], now: Now) -> bool {
-    let is_over = |(field, ttl_ms): &(&str, u64)| Some(replica.arrivals().age_ms(document, field, now)? > *ttl_ms);
+fn expires_within(replica: &Replica, document: &Document, times_to_live: &[(&str, u64)], ms: u64, now: Now) -> bool {
+    let age_ms = |field: &str| Some(replica.arrivals().age_ms(document, field, now)?.saturating_add(ms));
+    let is_over = |(field, ttl_ms): &(&str, u64)| Some(age_ms(field)? > *ttl_ms);
     times_to_live.iter().filter_map(is_over).reduce(|a, b| a && b) == Some(true)
 }
 

@@ -38,7 +38,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .for_admins()
         .honours_key()
         .description("Declares the schema of a collection, and activates it on all nodes. Without `force`, it is refused \
-             if it would delete documents at once, or if more than ten would begin to break a rule. The problem then has \
+             if it would delete documents soon, or if more than ten would begin to break a rule. The problem then has \
              `needs_force`.",
         )
         .takes(&[&DURABILITY, &definition::FORCE])

@@ -103,7 +103,7 @@ async fn critical_conflicts_fire_among_many_others_and_none_is_dropped_silently(
     let node = &cluster[0];
     let rule = async |collection: &str, severity: &str| {
         let schema = json!({ "rules": [{ "name": "small", "severity": severity, "check": "doc.size == 's'" }] });
-        node.http.ask("PUT", &format!("/v1/schemas/{collection}"), &[], schema).await.ok();
+        node.http.ask("PUT", &format!("/v1/schemas/{collection}?force=true"), &[], schema).await.ok();
     };
     put_many(node, "bags", 600, json!({ "size": "l" })).await;
     put_many(node, "boxes", 1, json!({ "size": "l" })).await;
