@@ -206,10 +206,13 @@ impl Catalog {
     /// Leaves out the instances of nodes that are no longer members.
     fn select(&self, group: &Group, tags: &[&str]) -> Vec<ListedInstance> {
         // A service may need no ports. But if it does, an instance without one cannot work.
-        let needs_port = group.instances.values().any(|instance| instance.spec.port != 0);
+        let works = |it: &Instance| {
+            it.status.is_passing() && self.hosts.by_name.get(&it.node).is_some_and(|host| !host.is_lost)
+        };
+        let needs_port = group.instances.values().any(|instance| instance.spec.port != 0 && works(instance));
         let with_host = |instance: &Arc<Instance>| {
             let host = self.hosts.by_name.get(&instance.node)?.clone();
-            let available = instance.status.is_passing() && !host.is_lost && (instance.spec.port != 0 || !needs_port);
+            let available = works(instance) && (instance.spec.port != 0 || !needs_port);
             Some(ListedInstance { available, instance: instance.clone(), host })
         };
         let tagged = group.instances.values().filter(|instance| tags.iter().all(|tag| instance.spec.has_tag(tag)));
