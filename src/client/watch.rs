@@ -69,13 +69,15 @@ pub struct Watch {
     failures: u32,
 }
 
-/// If `node` hangs while another node answers, the next connection of `client` begins after it.
+/// If `node` hangs while another node answers, the next connection of `client` begins after it. Without a
+/// `node`, it only waits.
 async fn unless_hung<T>(
     client: &Client,
     nodes: &Nodes,
-    node: usize,
+    node: Option<usize>,
     next: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
+    let Some(node) = node else { return next.await };
     tokio::select! {
         biased;
         next = next => next,
@@ -149,16 +151,19 @@ impl Watch {
     async fn receive(&mut self) -> Result<Value, Error> {
         let Self { client, nodes, node, subscribe, socket, .. } = self;
         let (current, limit) = (&client.connection.current, STREAM_SILENCE_MAX);
+        // Without a filter, a position is valid only at its own node, so it is better to wait for that node.
+        let may_move = subscribe.filter.is_some() || subscribe.since.is_none();
         let socket = match socket {
             Some(socket) => socket,
             none => {
                 let opening = Socket::open(client, subscribe.clone(), limit, limit);
-                let opened = unless_hung(client, nodes, current.load(Ordering::Relaxed), opening).await?;
+                let first = may_move.then(|| current.load(Ordering::Relaxed));
+                let opened = unless_hung(client, nodes, first, opening).await?;
                 *node = current.load(Ordering::Relaxed);
                 none.insert(opened)
             }
         };
-        unless_hung(client, nodes, *node, socket.next()).await
+        unless_hung(client, nodes, may_move.then_some(*node), socket.next()).await
     }
 
     fn on_event(&mut self, mut frame: Value) -> Result<(), WatchError> {
