@@ -45,7 +45,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let refused = disk.write(&ash).expect_err("the disk has seen a later token");
     println!("ash continues, but the disk refuses it: {refused}");
     assert_eq!(disk.written_by, ["ash", "oak"]);
-    assert!(vms.get("web")?.is_split(), "there is a critical conflict until ash reports that it has stopped the VM");
+    assert!(vms.get("web")?.is_split(), "there is a conflict until ash reports that it has stopped the VM");
 
     vms.stop("web", "ash", ash.grant.token).await?;
     assert_eq!(vms.get("web")?.host.as_deref(), Some("oak"));

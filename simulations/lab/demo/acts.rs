@@ -131,15 +131,15 @@ pub async fn move_vm(cluster: &Driver) -> Result<Vec<Check>, Error> {
 
     cluster.apply(&Fault::Heal).await?;
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
-    let critical = "/v1/conflicts?severity=critical&collection=vms";
+    let of_vms = "/v1/conflicts?severity=warning&collection=vms";
     let lists = |count: usize| move |page: &Value| page["items"].as_array().is_some_and(|items| items.len() == count);
     let claim =
-        "elm has not reported a stop, so all three nodes list a critical conflict: the VM runs on two hosts".to_owned();
-    checks.push(Check::on_each(claim, &read_all(&clients, critical).await?, lists(1)));
+        "elm has not reported a stop, so all three nodes list a conflict: the VM may run on two hosts".to_owned();
+    checks.push(Check::on_each(claim, &read_all(&clients, of_vms).await?, lists(1)));
     elm.vms().stop(VM, &VmStopRequest { worker: "elm".to_owned(), token, supervisor: false }).await?;
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
     let claim = "after elm reports the stop, the conflict is over on all three nodes".to_owned();
-    checks.push(Check::on_each(claim, &read_all(&clients, critical).await?, lists(0)));
+    checks.push(Check::on_each(claim, &read_all(&clients, of_vms).await?, lists(0)));
     Ok(checks)
 }
 
