@@ -77,7 +77,8 @@ class Story:
                 writes.setdefault(key, Written(*key, f"{it['change']} {value}"))
         faults, last = map(self._line, self.faults), map(self._line, sorted(writes.values())[-LAST_WRITES_MAX:])
         title = "The faults:" if self.faults else "There was no fault."
-        return "\n".join([title, *faults, "The last writes:", *last, *notes])
+        about = "The last writes (each value is the merge of all writes so far, which its node may not have had):"
+        return "\n".join([title, *faults, about, *last, *notes])
 
     def _explain(self, conflict: Mapping[str, Any]) -> str:
         lines = [_headline(conflict)]
