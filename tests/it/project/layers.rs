@@ -438,11 +438,20 @@ fn the_architecture_lists_each_task_that_is_no_part_of_the_upkeep() {
 /// The largest types of garage, quinn, redb and iroh have 35 to 96 methods.
 const METHODS_MAX: usize = 120;
 
-/// The number of inherent methods of each type, by crate and name. Tests do not count.
+/// The number of inherent methods of each type, by the folder that defines it and its name. Tests do not count.
 fn method_counts(sources: &[Source]) -> BTreeMap<(&str, &str), usize> {
+    // Two layers can each have a type with the same name.
+    fn layer(source: &Source) -> &str {
+        source.path.match_indices('/').take(2).last().map_or("", |(end, _)| &source.path[..end])
+    }
+    let defined = Vec::from_iter(sources.iter().flat_map(|source| source.types().map(|name| (layer(source), name))));
     let mut counts = BTreeMap::new();
     for source in sources {
         let package = source.path.split('/').next().unwrap_or_default();
+        let owner = |name: &str| {
+            let layers = defined.iter().filter(|it| it.1 == name && it.0.split('/').next() == Some(package));
+            layers.map(|it| it.0).max_by_key(|it| *it == layer(source)).unwrap_or(package)
+        };
         for block in source.without_tests().split("\nimpl").skip(1) {
             let Some((header, body)) = block.split_once('{').filter(|(_, body)| !body.starts_with('}')) else {
                 continue;
@@ -453,7 +462,7 @@ fn method_counts(sources: &[Source]) -> BTreeMap<(&str, &str), usize> {
             };
             if let Some(name) = inherent_type(header) {
                 let methods = body.lines().take_while(|line| *line != "}").filter(is_method);
-                *counts.entry((package, name)).or_default() += methods.count();
+                *counts.entry((owner(name), name)).or_default() += methods.count();
             }
         }
     }
