@@ -4,6 +4,7 @@
 //! member has sent its clock, and this node has all ops of these clocks. So whatever a member wrote before it had a mark
 //! has arrived by then. A second round allows for a member whose wall clock is ahead. A round does not wait for those
 //! who join after its start, because in a fleet whose hosts come and go, there is always one that has just ended.
+//! For the same reason, marks wait in their second round only for the members of the first.
 //!
 //! The rounds go on without the members that are *absent*: those that the voters count as away, and those that have
 //! expired and may return. What such a member may still change stays until it is back, or is removed. There is one
@@ -48,6 +49,8 @@ pub(super) async fn clean_up<H: UpkeepHost>(host: H) {
 #[derive(Debug, Default)]
 pub struct Cleanup {
     round: Option<Round>,
+    /// The highest clean-up clock during this round. That clock is empty while a node joins, which would waste a round.
+    highest: Clock,
     /// The clean-up clock at the start of each finished round, the newest first.
     finished: VecDeque<Clock>,
     /// Set while a sweep is under way.
@@ -62,12 +65,14 @@ struct Round {
     start: HybridTime,
     clock: Clock,
     members: BTreeSet<NodeId>,
+    /// The members of the previous round. `None` once this round waits for none of them.
+    earlier: Option<BTreeSet<NodeId>>,
 }
 
 impl Round {
-    fn begin(replica: &mut Replica, now: Now) -> Self {
-        let (clock, members) = (replica.membership().cleanup_clock().clone(), replica.members().present().collect());
-        Self { start: replica.next_stamp(now), clock, members }
+    fn begin(clock: Clock, previous: Option<&Self>, replica: &mut Replica, now: Now) -> Self {
+        let earlier = Some(previous.map(|round| round.members.clone()).unwrap_or_default());
+        Self { start: replica.next_stamp(now), clock, members: replica.members().present().collect(), earlier }
     }
 
     /// The members that have neither answered nor left. One that the clean-up clock had skipped must also catch up.
@@ -125,13 +130,13 @@ impl Cleanup {
         let ages = host.tables().ages();
         // A member that is back has missed the earlier rounds.
         if host.look(|replica| self.absent.update(replica)) {
-            (self.round, self.finished) = Default::default();
+            (self.round, self.finished, self.highest) = Default::default();
         }
         let has_ended = !self.is_sweeping() && self.finish_round(host);
-        if has_ended || self.after.is_some() {
+        if has_ended || self.after.is_some() || host.look(|replica| self.confirm_previous_round(replica)) {
             self.free_expired(host);
         }
-        let old = host.look(|replica| self.old(replica).cloned());
+        let old = host.look(|replica| self.old(replica, 0).cloned());
         let rounds = Rounds {
             has_ended,
             old,
@@ -146,15 +151,25 @@ impl Cleanup {
         self.after.is_some() || self.leftovers.is_under_way()
     }
 
-    /// The ops that are older than the rounds for which this node waits.
-    fn old(&self, replica: &Replica) -> Option<&Clock> {
-        self.finished.get(ROUNDS_MIN - 1)?;
-        self.finished.get((ROUNDS_MIN + ROUNDS_PER_TURN * turn(replica) as usize).min(ROUNDS_MAX) - 1)
+    /// The ops that are older than the rounds for which this node waits. `open` is 1 if the current round counts.
+    fn old(&self, replica: &Replica, open: usize) -> Option<&Clock> {
+        self.finished.get(ROUNDS_MIN - 1 - open)?;
+        self.finished.get((ROUNDS_MIN + ROUNDS_PER_TURN * turn(replica) as usize).min(ROUNDS_MAX) - 1 - open)
+    }
+
+    /// Returns true once in a round, when it no longer waits for a member of the previous one.
+    fn confirm_previous_round(&mut self, replica: &Replica) -> bool {
+        let Some(round) = self.round.as_mut().filter(|_| replica.membership().has_caught_up()) else { return false };
+        let is_confirmed = round.earlier.as_ref().is_some_and(|earlier| {
+            round.awaited(replica).all(|node| !earlier.contains(&node) || self.absent.away.contains_key(&node))
+        });
+        round.earlier.take_if(|_| is_confirmed).is_some()
     }
 
     fn free_expired<H: UpkeepHost>(&mut self, host: &H) {
         let select = |replica: &Replica, _| {
-            let Some(old) = self.old(replica) else { return Step::default() };
+            let open = usize::from(self.round.as_ref().is_some_and(|round| round.earlier.is_none()));
+            let Some(old) = self.old(replica, open) else { return Step::default() };
             let marked = replica.state().marked_from(self.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
             Step::over(marked, |_, document: &Document| {
                 marks(document).all(|mark| old.covers(mark.dot)) && !self.may_be_renewed(replica, document)
@@ -175,9 +190,10 @@ impl Cleanup {
     fn finish_round<H: UpkeepHost>(&mut self, host: &H) -> bool {
         let has_marks = host.look(|replica| replica.state().marked_from(Bound::Unbounded).next().is_some());
         if !has_marks && !self.leftovers.needs_rounds() {
-            (self.round, self.finished) = Default::default();
+            (self.round, self.finished, self.highest) = Default::default();
             return false;
         }
+        host.look(|replica| self.highest.join(replica.membership().cleanup_clock()));
         let waits = |replica: &Replica| {
             let mut awaited = self.round.iter().flat_map(|round| round.awaited(replica));
             awaited.any(|node| !self.absent.away.contains_key(&node)) || !replica.membership().has_caught_up()
@@ -185,9 +201,9 @@ impl Cleanup {
         if host.look(waits) {
             return false;
         }
-        let Some(round) = host.with_replica(Round::begin).and_then(|next| self.round.replace(next)) else {
-            return false;
-        };
+        let clock = std::mem::take(&mut self.highest);
+        let next = host.with_replica(|replica, now| Round::begin(clock, self.round.as_ref(), replica, now));
+        let Some(round) = next.and_then(|next| self.round.replace(next)) else { return false };
         self.finished.push_front(round.clock);
         self.finished.truncate(ROUNDS_MAX);
         true

@@ -106,9 +106,12 @@ pub fn delete(replica: &mut Replica, addresses: &[Address], now: Now) -> Result<
 }
 
 /// The number of reachable members that come before this node. Each member waits longer than the previous one. So
-/// usually only the first member removes a document, and the others take over if it cannot.
+/// usually only the first member removes a document, and the others take over if it cannot. Permanent members come
+/// first, because an ephemeral one may end before its wait does.
 pub fn turn(replica: &Replica) -> u64 {
-    let earlier = replica.members().present().filter(|member| *member < replica.id().node);
+    let rank = |node| (replica.members().is_ephemeral(&node), node);
+    let own = rank(replica.id().node);
+    let earlier = replica.members().present().filter(|member| rank(*member) < own);
     earlier.filter(|member| replica.membership().liveness(member) != Liveness::Down).count() as u64
 }
 
