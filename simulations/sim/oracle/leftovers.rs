@@ -9,6 +9,7 @@ use folkmoot_core::document::Document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::forgetting::MARKS;
+use folkmoot_core::engine::paxos::Guard;
 use folkmoot_core::engine::paxos::request::GUARD;
 use folkmoot_fleet::cache::Cache;
 use folkmoot_fleet::tasks::Tasks;
@@ -38,6 +39,16 @@ fn is_about_member(replica: &Replica, name: &str) -> bool {
         // A fence belongs to a row of the clock: it says where that row ends.
         other => matches!(other, Some(("replicas", _))),
     }
+}
+
+/// True for a lock that must warn its next holder, because an absent member may still bring writes of an earlier one.
+fn warns_of_writes(replica: &Replica, name: &str) -> bool {
+    let Some(Guard { lock, fields, .. }) = replica.ballots().acceptor().guard(name) else { return false };
+    let state = replica.state();
+    let is_here = |entry| state.replica_table().dot_of(entry).is_some_and(|dot| state.clock().covers(dot));
+    let may_lack =
+        lock.held.is_some() || lock.handover.is_incomplete || !lock.handover.writes.entries.iter().all(is_here);
+    may_lack && fields.is_empty() && !replica.membership().away().is_empty()
 }
 
 pub fn is_kept(name: &str) -> bool {
@@ -70,10 +81,9 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
         let allowed = |node| if replica.members().is_forgotten(node) { BYTES_PER_MARK } else { BYTES_PER_START };
         let most: usize = state.replica_table().iter().map(|(_, id)| allowed(&id.node)).sum();
         let bytes: usize = documents().map(|(name, document)| name.len() + document.bytes()).sum();
-        let registers = ballots
-            .acceptor()
-            .registers()
-            .filter(|(name, _)| name.strip_prefix(GUARD).is_some_and(|it| !is_about_member(replica, it)));
+        let stays = |name: &str| is_about_member(replica, name) || warns_of_writes(replica, name);
+        let registers =
+            ballots.acceptor().registers().filter(|(name, _)| name.strip_prefix(GUARD).is_some_and(|it| !stays(it)));
         let indexes = replica.indexes().iter().filter(|(of, _)| !state.collections().any(|(name, _)| name == *of));
         let counts = [
             ("tombstones", state.counts().tombstones),
