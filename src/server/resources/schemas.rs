@@ -37,7 +37,8 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("PUT /v1/schemas/{collection}", "putSchema", put)
         .for_admins()
         .honours_key()
-        .description("Declares the schema of a collection, and activates it on all nodes. Without `force`, it is refused \
+        .description(
+            "Declares the schema of a collection, and activates it on all nodes. Without `force`, it is refused \
              if it would delete documents soon, or if more than ten would begin to break a rule. The problem then has \
              `needs_force`.",
         )
