@@ -19,7 +19,7 @@ use crate::{audit, time};
 /// The number of versions to request at once.
 const PAGE: u64 = 100;
 
-/// List the versions of a document, compare times, or read the timeline.
+/// List versions of a document, compare times, or read the timeline.
 ///
 /// Prints the newest version first: its time, the node that wrote it, and the values that it replaced. Pass a printed
 /// time to `get --at` or `restore --at` to select exactly that version. The document may be deleted.
