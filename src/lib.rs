@@ -441,7 +441,7 @@ pub mod alerts {
 /// ```
 pub mod tasks {
     pub use folkmoot_base::task_state::TaskState;
-    pub use folkmoot_base::tasks::{Retention, RetentionChange, Task, TaskSpec};
+    pub use folkmoot_base::tasks::{Blocker, Retention, RetentionChange, Task, TaskSpec};
     #[cfg(feature = "node")]
     pub use folkmoot_fleet::tasks::queue_index::QueueActivity;
     #[cfg(feature = "node")]

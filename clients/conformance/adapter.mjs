@@ -76,7 +76,7 @@ const verbs = {
     for await (const item of result) items.push(item);
     return items;
   },
-  push: ({ queue, payload }) => client.queue(queue).push(payload, { maxAttempts: 2, backoffMs: 1 }),
+  push: ({ queue, payload, after }) => client.queue(queue).push(payload, { maxAttempts: 2, backoffMs: 1, after }),
   work({ n, queue, lease_ms }) {
     async function handle(task, signal) {
       await task.progress(task.attempt);
@@ -88,6 +88,7 @@ const verbs = {
       }
       if (task.payload === "count") await count(queue);
       if (task.payload === "slow") await sleep(1_000);
+      if (Object.keys(task.results).length) return task.results;
       return task.payload === "large" ? "x".repeat(2 << 20) : "returned";
     }
     return client.queue(queue).work(handle, { leaseMs: lease_ms, signal: stop.signal });

@@ -64,7 +64,7 @@ async def count(id: str) -> None:
 
 
 async def work(n: int, queue: str, lease_ms: int, is_main: bool = False) -> None:
-    async def handle(task: fm.AsyncTask) -> str:
+    async def handle(task: fm.AsyncTask) -> Any:
         await task.progress(task.attempt)
         if task.payload == "raise":
             raise RuntimeError("raised")
@@ -76,7 +76,7 @@ async def work(n: int, queue: str, lease_ms: int, is_main: bool = False) -> None
             finally:
                 say(n, event="stopped")
         await asyncio.sleep(task.payload == "slow")
-        return "x" * (2 << 20) if task.payload == "large" else "returned"
+        return "x" * (2 << 20) if task.payload == "large" else task.results or "returned"
 
     workers.append(worker := asyncio.create_task(client.queue(queue).work(handle, lease=lease_ms / 1000)))
     with suppress(asyncio.CancelledError):
@@ -129,7 +129,8 @@ async def run(n: int, do: str, **args: Any) -> Any:
             async for item in client.inbox(args["name"], groups=args["groups"]).subscribe(since=args["since"]):
                 say_item(n, item)
         case "push":
-            return await client.queue(args["queue"]).push(args["payload"], max_attempts=2, backoff=0.001)
+            queue = client.queue(args["queue"])
+            return await queue.push(args["payload"], max_attempts=2, backoff=0.001, after=args.get("after", ()))
         case "work":
             await work(n, **args)
         case "stop":

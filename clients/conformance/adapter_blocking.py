@@ -36,7 +36,7 @@ def count(id: str) -> None:
 
 
 def work(n: int, queue: str, lease_ms: int, is_main: bool = False) -> None:
-    def handle(task: fm.Task) -> str:
+    def handle(task: fm.Task) -> Any:
         task.progress(task.attempt)
         if task.payload == "raise":
             raise RuntimeError("raised")
@@ -47,7 +47,7 @@ def work(n: int, queue: str, lease_ms: int, is_main: bool = False) -> None:
             say(n, event="stopped")
             fm.check_lease()
         time.sleep(task.payload == "slow")
-        return "x" * (2 << 20) if task.payload == "large" else "returned"
+        return "x" * (2 << 20) if task.payload == "large" else task.results or "returned"
 
     with suppress(KeyboardInterrupt):
         client.queue(queue).work(handle, lease=lease_ms / 1000)
@@ -100,7 +100,8 @@ def run(n: int, do: str, **args: Any) -> Any:
             for item in client.inbox(args["name"], groups=args["groups"]).subscribe(since=args["since"]):
                 say_item(n, item)
         case "push":
-            return client.queue(args["queue"]).push(args["payload"], max_attempts=2, backoff=0.001)
+            queue = client.queue(args["queue"])
+            return queue.push(args["payload"], max_attempts=2, backoff=0.001, after=args.get("after", ()))
         case "work":
             work(n, **args)
         case "lock" | "claim":

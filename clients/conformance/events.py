@@ -82,10 +82,12 @@ async def results(cluster: Cluster, client: Driver) -> None:
     cancelled, done, large = [await client.ok("push", queue=queue, payload=it) for it in (None, "return", "large")]
     waits = [client.send("result", id=id) for id in (cancelled, done, large)]
     await client.ok("cancel", id=cancelled)
+    later = await client.ok("push", queue=queue, payload="return", after=[done])
     client.send("work", queue=queue, lease_ms=LEASE_MS)
     ends = [await client.result(wait) for wait in waits]
     expect([it.get("ok", it.get("error")) for it in ends], ["task-failed", "returned", "task-failed"], client.name)
     await reaches(node, f"/v1/tasks/{large}", state="failed", attempt=1)
+    expect(await client.ok("result", id=later), {done: "returned"}, f"{client.name}: the result of a prerequisite")
     await client.ok("close")
 
 

@@ -30,6 +30,7 @@ use super::oracle::ledger::{Ledger, copies};
 use super::probe::Probe;
 use super::programs::Programs;
 
+use super::tasks;
 use super::trace::What;
 use super::world::{Due, World};
 
@@ -221,7 +222,7 @@ impl SimHost {
         result
     }
 
-    fn subject(&self) -> String {
+    pub(super) fn subject(&self) -> String {
         locked(&self.0.loan).as_ref().and_then(|loan| loan.subject.clone()).unwrap_or_default()
     }
 
@@ -323,6 +324,7 @@ impl Host for SimHost {
     }
 
     async fn ask(&self, name: &str, request: QuorumRequest) -> QuorumResult {
+        tasks::check_deletion(self, name);
         let id = self.step(vec![name.to_owned()], |replica, now| replica.ask_about(name, request.clone(), now));
         let (host, name, subject, _awaited) =
             (self.index(), name.to_owned(), self.subject(), OpenRequest(self.clone(), id));
@@ -350,6 +352,7 @@ impl Host for SimHost {
         if self.subject() == knowledge::TASK {
             knowledge::check_removal(self, &writes);
         }
+        writes.iter().for_each(|(address, _)| tasks::check_deletion(self, address.as_str()));
         let writes = writes.into_iter().map(|(address, write)| (address, write.of_upkeep()));
         self.write(&writes.collect::<Vec<_>>())
     }

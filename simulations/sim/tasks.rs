@@ -1,5 +1,6 @@
 //! Clients that create tasks, and workers that do them. Both use the same workflows as a real node.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use folkmoot_core::document::Address;
@@ -7,7 +8,8 @@ use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::paxos::Guard;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::{
-    COLLECTION, Ended, QUEUE_DEFAULT, Queue, Task, TaskError, TaskSpec, TaskState, Tasks as Workflows, fields_of,
+    AFTER, COLLECTION, DUE_MS, Ended, QUEUE_DEFAULT, Queue, Task, TaskError, TaskSpec, TaskState, Tasks as Workflows,
+    fields_of,
 };
 use serde_json::{Value as Json, json};
 
@@ -15,6 +17,7 @@ use super::driver::Driver;
 use super::flows::SimHost;
 use super::oracle::decisions::History;
 use super::oracle::fence::Resources;
+use super::oracle::tasks::Prerequisites;
 use super::oracle::{Verdict, tasks, wrong};
 use super::probe::Probe;
 use super::rng::Rng;
@@ -35,6 +38,7 @@ pub struct Tasks {
     rng: Rng,
     made: usize,
     resources: Resources,
+    prerequisites: Prerequisites,
 }
 
 /// How a worker does a task.
@@ -64,16 +68,27 @@ impl Tasks {
         Self { rng: Rng::of(seed, "tasks"), ..Self::default() }
     }
 
-    fn new_task(&mut self, now_ms: u64) -> Option<(Address, Write)> {
+    fn new_task(&mut self, world: &mut World, home: usize) -> Option<(Address, Write)> {
+        let (task, count) = (self.made, self.rng.below(3).min(self.made as u64));
+        self.made += 1;
         let spec = TaskSpec {
-            payload: json!(self.made),
+            after: (0..count).map(|_| id(self.rng.index(task))).collect(),
+            payload: json!(task),
             max_attempts: self.rng.between(1, 4) as u32,
             backoff_ms: self.rng.between(0, 300),
             ..TaskSpec::default()
         };
-        let made = (Address::parse(&name(self.made)).ok()?, Write::Put(fields_of(&spec, now_ms).ok()?));
-        self.made += 1;
-        Some(made)
+        let address = Address::parse(&name(task)).ok()?;
+        if spec.after.is_empty() {
+            return Some((address, Write::Put(fields_of(&spec, world.now(home).wall_ms).ok()?)));
+        }
+        self.prerequisites.of.insert(id(task), spec.after.clone());
+        world.begin_flow(home, None, move |host| async move {
+            if let Ok(fields) = Workflows::on(host.clone()).new_fields(&id(task), &spec).await {
+                _ = host.write(&[(address, Write::Put(fields))]);
+            }
+        });
+        None
     }
 
     fn shift(&mut self, client: usize, task: Option<usize>) -> Shift {
@@ -97,9 +112,8 @@ impl Tasks {
 
     /// Lets a client take one random action: create a task, work on a task, change a task, or retry one.
     pub(super) fn act(&mut self, world: &mut World, home: usize, client: usize, transaction: &mut Transaction) {
-        let now_ms = world.now(home).wall_ms;
         if self.made == 0 || self.made < TASKS_MAX && self.rng.happens(0.15) {
-            transaction.writes.extend(self.new_task(now_ms));
+            transaction.writes.extend(self.new_task(world, home));
             return;
         }
         let task = self.rng.index(self.made);
@@ -111,11 +125,7 @@ impl Tasks {
                 let wanted = open && self.rng.happens(0.3);
                 transaction.writes.extend(Address::parse(&name(task)).ok().filter(|_| wanted).map(|at| (at, edit)));
             }
-            1..5 if task_at(world, home, task).is_some_and(|task| task.state == TaskState::Failed) => {
-                world.begin_flow(home, None, move |sim_host| async move {
-                    _ = Workflows::on(sim_host).retry(&id(task)).await
-                })
-            }
+            1..5 if task_at(world, home, task).is_some_and(|task| can_be_retried(&task)) => retry(world, home, task),
             _ => {
                 let task = Some(task).filter(|_| self.rng.happens(0.5));
                 let shift = self.shift(client, task);
@@ -140,6 +150,9 @@ impl Tasks {
 
     fn end_task(world: &mut World, home: usize, task: usize) {
         let is_free = |task: Task| task.state == TaskState::Pending && !task.cancel;
+        if task_at(world, home, task).is_some_and(|task| can_be_retried(&task)) {
+            return retry(world, home, task);
+        }
         // The voters take back or cancel the other tasks.
         if !task_at(world, home, task).is_some_and(is_free) {
             return;
@@ -151,9 +164,37 @@ impl Tasks {
     }
 }
 
+fn can_be_retried(task: &Task) -> bool {
+    matches!(task.state, TaskState::Failed | TaskState::Cancelled)
+}
+
+fn retry(world: &mut World, home: usize, task: usize) {
+    let subject = Some(format!("retry-{task}"));
+    world.begin_flow(home, subject, move |host| async move { _ = Workflows::on(host).retry(&id(task)).await });
+}
+
+/// Checks each document that the retention decides about or deletes.
+pub(super) fn check_deletion(host: &SimHost, name: &str) {
+    if host.subject() == "retention" {
+        let (index, verdict) = (host.index(), host.look(|replica| tasks::check_unneeded(replica, name, host.now())));
+        host.report(move |_, world| world.record_verdict(index, verdict));
+    }
+}
+
+/// Checks whether version 0.3, which knows neither `after` nor `due_ms`, would hand out this task too early.
+fn check_previous_version(host: &SimHost, task: usize) {
+    let Some(mut fields) = host.look(|replica| Some(replica.view(&name(task))?.fields)) else { return };
+    fields.retain(|field, _| field != AFTER && field != DUE_MS);
+    let (seen, index) = (Task::of(&id(task), &fields, Vec::new()), host.index());
+    if seen.state == TaskState::Pending && !seen.cancel && seen.not_before_ms <= host.now().wall_ms {
+        host.report(move |it, world| world.record_verdict(index, it.tasks.prerequisites.check_start(&seen.id, None)));
+    }
+}
+
 /// A worker claims a task, does it, and reports how it ended.
 async fn work(host: SimHost, shift: Shift) {
     let (tasks, worker) = (Workflows::on(host.clone()), format!("client-{}", shift.client));
+    shift.task.into_iter().for_each(|task| check_previous_version(&host, task));
     let claimed = match shift.task {
         Some(task) => tasks.claim(&id(task), &worker, shift.lease).await.ok(),
         None => {
@@ -164,6 +205,11 @@ async fn work(host: SimHost, shift: Shift) {
     if let Some(claim) = claimed {
         let (id, token) = (claim.task.id, claim.grant.token);
         host.reached(Probe::TaskClaimed);
+        let (started, results, index) = (id.clone(), claim.results, host.index());
+        host.report(move |programs, world| {
+            world.probes.reached_if(Probe::TaskFollowed, !results.is_empty());
+            world.record_verdict(index, programs.tasks.prerequisites.check_start(&started, Some(&results)));
+        });
         host.sleep(shift.naps[0]).await;
         write(&host, &id, token);
         if shift.starts {
@@ -188,6 +234,10 @@ async fn end(host: &SimHost, id: &str, token: u64, ended: Ended) {
     let tasks = Workflows::on(host.clone());
     let is_cancelled = tasks.get(id).is_ok_and(|task| task.cancel);
     let ended = if is_cancelled { Ended::Cancelled } else { ended };
+    if let Ended::Done { result } = ended.clone() {
+        let id = id.to_owned();
+        host.report(move |programs, _| programs.tasks.prerequisites.reported.entry(id).or_default().push(result));
+    }
     for _ in 0..TRIES_MAX {
         match tasks.end(id, token, &ended).await {
             Ok(task) => {
@@ -210,11 +260,7 @@ impl Simulation {
         let Some(home) = self.driver.world.home_with_quorum().filter(|_| self.driver.programs.tasks.made > 0) else {
             return;
         };
-        let open = |driver: &Driver| -> Vec<usize> {
-            let ended = |task: Task| matches!(task.state, TaskState::Done | TaskState::Failed | TaskState::Cancelled);
-            let is_open = |task: &usize| task_at(&driver.world, home, *task).is_some_and(|task| !ended(task));
-            (0..driver.programs.tasks.made).filter(is_open).collect()
-        };
+        let open = |driver: &Driver| open_tasks(&driver.world, home, driver.programs.tasks.made);
         let have_ended = |driver: &Driver| open(driver).is_empty();
         let in_time = self.pursue(self.driver.world.now_us + END_US, 300_000, have_ended, |driver| {
             open(driver).into_iter().for_each(|task| Tasks::end_task(&mut driver.world, home, task));
@@ -229,6 +275,28 @@ impl Simulation {
             world.decided.complete.push(COLLECTION);
         }
     }
+}
+
+/// The tasks that must still end, and the failed or cancelled ones that they wait for. A task with a deleted
+/// prerequisite can never start. Prerequisites have lower numbers than their dependents.
+fn open_tasks(world: &World, home: usize, made: usize) -> Vec<usize> {
+    let (mut can_end, mut tasks) = (BTreeSet::new(), Vec::new());
+    for (number, task) in (0..made).filter_map(|number| Some((number, task_at(world, home, number)?))) {
+        let can_start = task.awaited().all(|other| can_end.contains(other));
+        if !task.is_expired() && (can_start || task.state == TaskState::Done) {
+            can_end.insert(task.id.clone());
+        }
+        tasks.push((number, task));
+    }
+    let (mut needed, mut open) = (BTreeSet::new(), Vec::new());
+    for (number, task) in tasks.iter().rev() {
+        let must_end = !task.state.is_finished() || can_be_retried(task) && needed.contains(task.id.as_str());
+        if task.state.is_held() || must_end && can_end.contains(&task.id) {
+            needed.extend(task.awaited().filter(|_| can_end.contains(&task.id)));
+            open.push(*number);
+        }
+    }
+    open
 }
 
 fn task_at(world: &World, host: usize, task: usize) -> Option<Task> {

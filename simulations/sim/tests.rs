@@ -167,6 +167,8 @@ fn planted_bugs_are_found() {
         ("removed-stays-removed", Mutant::CheckpointForgetsDeletion, "checkpoints"),
         ("locks-bring-writes", Mutant::WritesNotAwaited, "handover"),
         ("locks-bring-writes", Mutant::ExpiryNotTold, "handover"),
+        ("tasks-are-done", Mutant::PrerequisiteNotAwaited, "tasks"),
+        ("tasks-are-done", Mutant::PrerequisiteDeleted, "tasks"),
         ("locks-are-fenced", Mutant::RestoreRepeatsToken, "checkpoints"),
     ];
     for (name, mutant, oracle) in bugs {

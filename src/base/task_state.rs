@@ -51,7 +51,7 @@ impl TaskState {
             // if the worker was lost.
             (Claimed | Running, Done | Failed | Cancelled | Pending) => true,
             // A user retries the task.
-            (Failed, Pending) => true,
+            (Failed | Cancelled, Pending) => true,
             _ => false,
         }
     }
@@ -91,9 +91,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn done_and_cancelled_are_final_and_done_requires_a_claim() {
+    fn done_is_final_and_requires_a_claim() {
         for state in TaskState::ALL {
-            assert!(!TaskState::Done.may_become(state) && !TaskState::Cancelled.may_become(state));
+            assert!(!TaskState::Done.may_become(state));
+            assert_eq!(TaskState::Cancelled.may_become(state), state == TaskState::Pending);
             assert!(!state.may_become(state), "{state}");
             assert_eq!(state.may_become(TaskState::Done), state.is_held());
             assert_eq!(state.name().parse(), Ok(state));

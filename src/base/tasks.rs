@@ -1,5 +1,6 @@
 //! Tasks, and how long a queue keeps them.
 
+use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -38,6 +39,9 @@ pub struct TaskSpec {
     pub backoff_ms: u64,
     /// The pause before the first attempt, at most an hour.
     pub delay_ms: u64,
+    /// The ids of up to 1,000 existing tasks, in any queue. A worker gets this task only when all of them are done.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub after: Vec<String>,
 }
 
 impl Default for TaskSpec {
@@ -49,6 +53,7 @@ impl Default for TaskSpec {
             max_attempts: ATTEMPTS_DEFAULT,
             backoff_ms: BACKOFF_DEFAULT.as_millis() as u64,
             delay_ms: 0,
+            after: Vec::new(),
         }
     }
 }
@@ -60,6 +65,50 @@ pub const DECIDED: [&str; 9] =
 pub const PUSHED_CLOCK: &str = "pushed_clock";
 /// The field for [`Task::ended_clock`].
 pub const ENDED_CLOCK: &str = "ended_clock";
+
+/// The field for [`Task::after`].
+pub const AFTER: &str = "after";
+/// The field for [`Task::earlier_results`].
+pub const EARLIER_RESULTS: &str = "earlier_results";
+/// The field with the time at which a new task is due.
+pub const FROM_MS: &str = "from_ms";
+/// Replaces [`FROM_MS`] in a task with prerequisites. Version 0.3 does not know prerequisites, so such a task has a
+/// `from_ms` that never comes.
+pub const DUE_MS: &str = "due_ms";
+
+/// A prerequisite that is not done.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Blocker {
+    /// The id of the prerequisite.
+    pub id: String,
+    /// Its state. Null if it was deleted, or has not reached the answering node.
+    pub state: Option<TaskState>,
+    /// True if waiting does not help: the prerequisite has failed, is cancelled or missing, or waits for such a task or
+    /// for itself.
+    pub stuck: bool,
+}
+
+impl Blocker {
+    /// Names the first of these prerequisites, and counts the others.
+    pub fn summary(blockers: &[Self]) -> String {
+        match blockers {
+            [] => String::new(),
+            [only] => only.to_string(),
+            [first, others @ ..] => format!("{first} and {} more", others.len()),
+        }
+    }
+}
+
+impl fmt::Display for Blocker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reason = match self.state {
+            None => "missing",
+            Some(TaskState::Pending) if self.stuck => "stuck",
+            Some(state) => state.name(),
+        };
+        write!(f, "{} ({reason})", self.id)
+    }
+}
 
 /// A task as one node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -85,6 +134,15 @@ pub struct Task {
     /// No worker gets the task before this time, in milliseconds since the Unix epoch. The time refers to the clock of
     /// the node that answers the request.
     pub not_before_ms: u64,
+    /// The ids of the tasks that must be done first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub after: Vec<String>,
+    /// The prerequisites that are not done yet. A pending task that has any is *blocked*, and no worker gets it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blocked_by: Vec<Blocker>,
+    /// A copy of the results of prerequisites that were already done when the task was created.
+    #[serde(skip)]
+    pub earlier_results: Map<String, Json>,
     /// The worker that holds the task. After the task has ended, this is its last worker.
     pub worker: Option<String>,
     /// The latest report of the worker.
@@ -128,6 +186,7 @@ impl Task {
         let number = |field: &str| get(field).and_then(Json::as_u64);
         let count = |field: &str| number(field).and_then(|n| u32::try_from(n).ok());
         let clock = |field: &str| text(field).unwrap_or_default().parse().unwrap_or(SessionToken::INCOMPLETE);
+        let after = fields.get(AFTER).and_then(Json::as_array).into_iter().flatten();
         Self {
             id: id.to_owned(),
             state: text("state").and_then(|name| name.parse().ok()).unwrap_or(TaskState::Pending),
@@ -138,7 +197,10 @@ impl Task {
             attempt: count("attempt").unwrap_or_default(),
             max_attempts: count("max_attempts").unwrap_or(ATTEMPTS_DEFAULT),
             backoff_ms: number("backoff_ms").unwrap_or(BACKOFF_DEFAULT.as_millis() as u64),
-            not_before_ms: number("not_before_ms").or_else(|| number("from_ms")).unwrap_or_default(),
+            not_before_ms: ["not_before_ms", DUE_MS, FROM_MS].into_iter().find_map(number).unwrap_or_default(),
+            after: after.filter_map(Json::as_str).map(str::to_owned).collect(),
+            blocked_by: Vec::new(),
+            earlier_results: fields.get(EARLIER_RESULTS).and_then(Json::as_object).cloned().unwrap_or_default(),
             worker: text("worker").map(str::to_owned),
             progress: fields.get("progress").cloned(),
             result: get("result").cloned(),
@@ -157,6 +219,16 @@ impl Task {
     /// True if the document shows the decisions about a deleted task with the same id.
     pub fn has_leftovers(&self) -> bool {
         self.expired.is_some_and(|expired| expired < self.created_ms)
+    }
+
+    /// True if the retention of this task has ended, and the task is about to be deleted.
+    pub fn is_expired(&self) -> bool {
+        self.expired.is_some() && !self.has_leftovers()
+    }
+
+    /// The prerequisites whose results the task has no copy of.
+    pub fn awaited(&self) -> impl Iterator<Item = &str> {
+        self.after.iter().map(String::as_str).filter(|id| !self.earlier_results.contains_key(*id))
     }
 
     /// Asks the task's current or next worker to stop.

@@ -9,7 +9,7 @@ use folkmoot_contract::{
     TaskProgress, TaskResult,
 };
 use folkmoot_core::clock::Millis;
-use folkmoot_fleet::tasks::{Retention, RetentionChange, Task, TaskSpec, TaskState};
+use folkmoot_fleet::tasks::{Blocker, Retention, RetentionChange, Task, TaskSpec, TaskState};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, brief, many};
 
@@ -35,13 +35,16 @@ pub struct SpecArgs {
     /// The delay before a worker can claim the new task
     #[arg(long, value_name = "DURATION", default_value = "0s")]
     delay: Millis,
+    /// Tasks that must be done first, separated by commas. The worker gets their results
+    #[arg(long, value_name = "IDS", value_delimiter = ',')]
+    after: Vec<String>,
 }
 
 impl SpecArgs {
     fn of(self, queue: String) -> Result<TaskSpec, Error> {
-        let Self { payload, priority, max_attempts, backoff, delay } = self;
+        let Self { payload, priority, max_attempts, backoff, delay, after } = self;
         let payload = input::value(&payload)?;
-        Ok(TaskSpec { queue, payload, priority, max_attempts, backoff_ms: backoff.0, delay_ms: delay.0 })
+        Ok(TaskSpec { queue, payload, priority, max_attempts, backoff_ms: backoff.0, delay_ms: delay.0, after })
     }
 }
 
@@ -50,6 +53,7 @@ impl SpecArgs {
 #[command(after_long_help = "\
 Examples:
   folkmoot task create t1 --queue mail --payload '{\"to\":\"ada\"}'
+  folkmoot task create t2 --after t1                  # blocked until t1 is done
   folkmoot task claim t1 --worker ash --lease 30s     # prints the token; exit code 6: it is taken
   folkmoot task start t1 --token 5
   folkmoot task progress t1 60
@@ -125,7 +129,7 @@ pub enum TaskCommand {
     },
     /// Cancel a task. If a worker has claimed the task, the worker is asked to stop
     Cancel(Id),
-    /// Put a failed task back into its queue
+    /// Put a failed or cancelled task back into its queue
     Retry(Id),
     /// Show a task
     Show {
@@ -140,7 +144,8 @@ pub enum TaskCommand {
         /// Only tasks of this queue
         #[arg(long)]
         queue: Option<String>,
-        /// Only tasks in this state: pending, claimed, running, done, failed or cancelled
+        /// Only tasks in this state: pending, blocked (pending, and waiting for another task), claimed, running, done,
+        /// failed or cancelled
         #[arg(long)]
         state: Option<String>,
     },
@@ -231,7 +236,11 @@ async fn finished(client: &Client, id: &str, wait: Millis) -> Result<Task, Error
 fn cells(task: &Task) -> [String; 7] {
     let (state, attempt) = (task.state.name(), format!("{}/{}", task.attempt, task.max_attempts));
     let [worker, error] = [&task.worker, &task.error].map(|text| text.as_deref().unwrap_or_default());
-    [&task.id, &task.queue, state, &attempt, worker, &brief(error), shared_args::lease(task.lease)].map(str::to_owned)
+    let note = match task.blocked_by.as_slice() {
+        [] => shared_args::lease(task.lease).to_owned(),
+        blockers => format!("blocked by {}", Blocker::summary(blockers)),
+    };
+    [&task.id, &task.queue, state, &attempt, worker, &brief(error), &note].map(str::to_owned)
 }
 
 /// The line that `queue work` prints when an attempt has ended.
@@ -370,10 +379,15 @@ fn retentions(Retention { retention_ms, failed_retention_ms }: Retention) -> [St
     })
 }
 
-/// Formats the number of tasks in each state, as in `3 pending, 1 running`. Omits states without tasks.
+/// Formats the number of tasks in each state, as in `3 pending (2 blocked), 1 running`. Omits states without tasks.
 fn counts(queue: &Queue) -> String {
     let mut some: Vec<_> = queue.tasks.iter().filter(|(_, count)| **count > 0).collect();
     some.sort_by_key(|(state, _)| state.name());
-    let some: Vec<String> = some.into_iter().map(|(state, count)| format!("{count} {state}")).collect();
+    let describe = |(state, count): (&TaskState, &u64)| match (state, queue.blocked, queue.stuck) {
+        (TaskState::Pending, blocked @ 1.., 0) => format!("{count} pending ({blocked} blocked)"),
+        (TaskState::Pending, blocked @ 1.., stuck) => format!("{count} pending ({blocked} blocked, {stuck} stuck)"),
+        _ => format!("{count} {state}"),
+    };
+    let some: Vec<String> = some.into_iter().map(describe).collect();
     if some.is_empty() { "no task".to_owned() } else { some.join(", ") }
 }

@@ -224,7 +224,7 @@ resources! {
         fail[id](request: &TaskFailure) -> Task = POST "/v1/tasks/{id}/fail" request;
         /// Cancels a task.
         cancel[id] -> Task = POST "/v1/tasks/{id}/cancel";
-        /// Puts a failed task back into its queue.
+        /// Puts a failed or cancelled task back into its queue.
         retry[id] -> Task = POST "/v1/tasks/{id}/retry";
     }
 

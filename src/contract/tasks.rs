@@ -29,6 +29,9 @@ pub struct TaskClaimRequest {
 pub struct TaskClaim {
     /// The task after the claim.
     pub task: Task,
+    /// The result of each prerequisite of the task, by its id.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub results: BTreeMap<String, Value>,
     /// The fencing token. It grows whenever another worker gets the task, and never shrinks.
     pub token: u64,
     /// The milliseconds until the lease ends, unless it is renewed.
@@ -174,6 +177,12 @@ pub struct Queue {
     pub queue: String,
     /// The number of tasks in each state.
     pub tasks: BTreeMap<TaskState, u64>,
+    /// The number of pending tasks that wait for a prerequisite.
+    #[serde(default)]
+    pub blocked: u64,
+    /// The number of blocked tasks that go on only if somebody retries or creates a prerequisite.
+    #[serde(default)]
+    pub stuck: u64,
     /// The longest time that a task has been ready for a worker, in milliseconds. Null if no task is ready.
     pub waiting_ms: Option<u64>,
     /// How long the queue keeps finished tasks.

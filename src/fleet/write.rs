@@ -114,6 +114,19 @@ pub enum WriteError {
         /// The worker that runs it.
         host: String,
     },
+    /// Only the creation of a task says what it waits for.
+    #[error(
+        "a write cannot change `{field}` of {address}: to let a task wait for others, create it with `folkmoot task \
+         create --after`; nothing was written"
+    )]
+    Prerequisites {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+        /// The name of the field.
+        field: &'static str,
+    },
     /// An edit does not fit its field.
     #[error("{error}; nothing was written")]
     Plan {

@@ -62,7 +62,7 @@ class Task(Blocking[AsyncTask]):
 
         super().__init__(of_this_process)
         self.id, self.payload, self.attempt, self.token = task.id, task.payload, task.attempt, task.token
-        self.writes_may_be_missing = task.writes_may_be_missing
+        self.results, self.writes_may_be_missing = task.results, task.writes_may_be_missing
 
     progress = blocking(AsyncTask.progress)
     renew = blocking(AsyncTask.renew)

@@ -83,7 +83,7 @@ class AsyncTasks(_Resource):
         return await self._call("POST", id, "/cancel")
 
     async def retry(self, id: str) -> Object:
-        """Puts a failed task back into its queue."""
+        """Puts a failed or cancelled task back into its queue."""
         return await self._call("POST", id, "/retry")
 
 

@@ -5,7 +5,7 @@ import os
 import signal
 import socket
 from asyncio import Future
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -39,7 +39,8 @@ STOP_CODES = [code for number in (signal.SIGTERM, signal.SIGINT) for code in (-n
 
 @checked
 class AsyncTask:
-    """A task that this worker has claimed. It has its `id`, its `payload`, and the number of this `attempt`.
+    """A task that this worker has claimed. It has its `id`, its `payload`, and the number of this `attempt`. The dict
+    `results` has the result of each prerequisite, by its id.
 
     Pass the fencing token `token` to every system that the work writes to. Your reads show what the pusher and the
     earlier attempts wrote, unless `writes_may_be_missing`.
@@ -49,6 +50,7 @@ class AsyncTask:
         self.id: str = claim["task"]["id"]
         self.payload: Any = claim["task"]["payload"]
         self.attempt: int = claim["task"]["attempt"]
+        self.results: dict[str, Any] = claim.get("results", {})
         self._nodes, self._path, self._is_reported = writes.nodes, f"/v1/tasks/{segment(self.id)}", False
         self._lease = leases.Lease(writes, f"{self._path}/claim", claim, lease, LeaseEnded, asked)
         self.token, self.writes_may_be_missing = self._lease.token, self._lease.writes_may_be_missing
@@ -113,14 +115,16 @@ class AsyncQueue:
         max_attempts: int | None = None,
         backoff: float | None = None,
         delay: float | None = None,
+        after: Sequence[str] = (),
     ) -> Future[str]:
         """Adds a task, and returns its id. The write is queued like any other.
 
-        `backoff` is the pause before the second attempt, and `delay` is the pause before the first, in seconds.
+        `backoff` is the pause before the second attempt, and `delay` is the pause before the first, in seconds. A
+        worker gets the task only when the tasks with the ids in `after` are done.
         """
         backoff_ms, delay_ms = (None if seconds is None else round(seconds * 1000) for seconds in (backoff, delay))
         options = given(priority=priority, max_attempts=max_attempts, backoff_ms=backoff_ms, delay_ms=delay_ms)
-        request = Request.of("POST", self._path, {"payload": payload, **options})
+        request = Request.of("POST", self._path, {"payload": payload, **options, **given(after=list(after) or None)})
         return self._writes.add(request, lambda body: str(body["id"]))
 
     async def claim(

@@ -76,7 +76,7 @@ export class Tasks extends Resource {
     return this.call("POST", id, "/cancel");
   }
 
-  /** Puts a failed task back into its queue. */
+  /** Puts a failed or cancelled task back into its queue. */
   retry(id: string): Promise<ApiObject> {
     return this.call("POST", id, "/retry");
   }

@@ -33,6 +33,8 @@ export interface PushOptions {
   maxAttempts?: number;
   backoffMs?: number;
   delayMs?: number;
+  /** The ids of tasks that must be done before a worker gets this one. */
+  after?: readonly string[];
 }
 
 export interface WorkOptions {
@@ -52,6 +54,8 @@ export class Task<P = unknown> {
   readonly id: string;
   readonly payload: P;
   readonly attempt: number;
+  /** The result of each prerequisite, by its id. */
+  readonly results: Record<string, unknown>;
   readonly token: number;
   /** Unless this is true, the client reads what the task's creator and its earlier attempts wrote. */
   readonly writesMayBeMissing: boolean;
@@ -64,6 +68,7 @@ export class Task<P = unknown> {
 
   constructor(nodes: Nodes, writes: Writes, claim: any, leaseMs: number, asked: number) {
     ({ id: this.id, payload: this.payload, attempt: this.attempt } = claim.task);
+    this.results = claim.results ?? {};
     this.token = claim.token;
     this.#nodes = nodes;
     this.#writes = writes;
@@ -157,9 +162,9 @@ export class Queue<P = unknown> {
 
   /** Adds a task, and returns its id. The write is queued like any other. */
   async push(payload: P, options: PushOptions = {}): Promise<string> {
-    checkOptions("push", options, ["priority", "maxAttempts", "backoffMs", "delayMs"]);
-    const { priority, maxAttempts, backoffMs, delayMs } = options;
-    const body = { payload, priority, max_attempts: maxAttempts, backoff_ms: backoffMs, delay_ms: delayMs };
+    checkOptions("push", options, ["priority", "maxAttempts", "backoffMs", "delayMs", "after"]);
+    const { priority, maxAttempts, backoffMs, delayMs, after } = options;
+    const body = { payload, priority, max_attempts: maxAttempts, backoff_ms: backoffMs, delay_ms: delayMs, after };
     return (await this.#writes.add(request("POST", this.#path, { body }))).id;
   }
 

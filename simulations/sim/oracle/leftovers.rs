@@ -59,7 +59,7 @@ pub fn is_kept(name: &str) -> bool {
 pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict {
     let host = &cache.host;
     let tables = [
-        ("queues in its index", Tasks::on(host.clone()).with_index(|index| index.depths().count())),
+        ("index of tasks", Tasks::on(host.clone()).with_index(|index| usize::from(!index.is_empty()))),
         ("accounts of capacity", host.accounts().workers().len()),
         ("contacts of other workers", host.tables().contacts.count().saturating_sub(1)),
         ("entries in its cache", cache.statistics().entries),

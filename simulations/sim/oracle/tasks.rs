@@ -1,9 +1,13 @@
-//! Tasks change state only as allowed, each has one worker at a time, and every task ends.
+//! Tasks change state only as allowed, each has one worker at a time, none starts before its prerequisites are done,
+//! and every task ends.
+
+use std::collections::BTreeMap;
 
 use folkmoot_core::crdt::Value;
 use folkmoot_core::engine::paxos::Fields;
-use folkmoot_fleet::tasks::{Task, TaskState};
-use serde_json::Map;
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::tasks::{AFTER, COLLECTION, Task, TaskState};
+use serde_json::{Map, Value as Json};
 
 use super::decisions::History;
 use super::{Verdict, wrong};
@@ -29,7 +33,45 @@ pub fn check(task: &str, history: &History) -> Verdict {
             return wrong("tasks", format!("{task} went from {before} to {now} at version {version}"));
         }
         last = Some((version, now));
-        ended = last.filter(|_| matches!(now, TaskState::Done | TaskState::Cancelled)).or(ended);
+        ended = last.filter(|_| now == TaskState::Done).or(ended);
+    }
+    Ok(())
+}
+
+/// What the clients know about prerequisites, without asking a node.
+#[derive(Debug, Default)]
+pub struct Prerequisites {
+    /// The prerequisites with which each task was created.
+    pub of: BTreeMap<String, Vec<String>>,
+    /// The results that workers have tried to report for each task.
+    pub reported: BTreeMap<String, Vec<Json>>,
+}
+
+impl Prerequisites {
+    /// Checks that a task may start. `results` are those of its claim. Version 0.3 gives none.
+    pub fn check_start(&self, id: &str, results: Option<&BTreeMap<String, Json>>) -> Verdict {
+        for other in self.of.get(id).into_iter().flatten() {
+            let Some(reported) = self.reported.get(other) else {
+                return wrong("tasks", format!("{id} can start, but no worker has completed its prerequisite {other}"));
+            };
+            let given = results.map(|results| results.get(other));
+            if given.is_some_and(|given| given.is_none_or(|given| !reported.contains(given))) {
+                return wrong("tasks", format!("{id} got {given:?} as the result of {other}, not one of {reported:?}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks a task whose retention this node is about to end. A dependent that has only just arrived may be too late.
+pub fn check_unneeded(replica: &Replica, name: &str, now: Now) -> Verdict {
+    let task = |name: &str| Some(Task::of(&name[COLLECTION.len() + 1..], &replica.view(name)?.fields, Vec::new()));
+    let Some(ending) = task(name).filter(|task| !task.is_expired()) else { return Ok(()) };
+    for (other, document) in replica.state().visible_in(COLLECTION) {
+        let needs_it = task(other).is_some_and(|it| it.state != TaskState::Done && it.after.contains(&ending.id));
+        if needs_it && replica.arrivals().age_ms(document, AFTER, now) > Some(500) {
+            return wrong("tasks", format!("the retention deletes {name}, although {other} still needs it"));
+        }
     }
     Ok(())
 }

@@ -12,15 +12,17 @@ use folkmoot_contract::{QueueClaim, QueueClaimRequest, TaskClaim, TaskFailure, T
 use folkmoot_fleet::tasks::{Ended, Task, TaskState};
 use folkmoot_terminal::children::protocol::{Ending, Order};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::Output;
+use folkmoot_terminal::output::{Output, many};
 use folkmoot_terminal::signals::Relay;
 use futures::TryFutureExt;
 use futures::future::{Either, join_all, select};
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
-use super::holder::{ATTEMPT, Job, JobOutcome, QUEUE, REPORT_TIME, TASK, cannot_start, parse_lease, writes_variable};
-use super::result::{Captured, payload_file};
+use super::holder::{
+    ATTEMPT, Job, JobOutcome, QUEUE, REPORT_TIME, RESULTS_FILE, TASK, cannot_start, parse_lease, writes_variable,
+};
+use super::result::{Captured, payload_file, results_file};
 use crate::config::host_name;
 use crate::lock::warn_of_writes;
 use crate::task::line;
@@ -39,8 +41,10 @@ const SIGNAL_LAG: Duration = Duration::from_secs(1);
 /// Run a command for each task of a queue
 ///
 /// The command gets the payload on stdin, as one line of JSON. It also gets $FOLKMOOT_TASK, $FOLKMOOT_ATTEMPT and
-/// $FOLKMOOT_FENCING_TOKEN. If it exits with 0, the task is done, and its stdout is the result. Otherwise the attempt
-/// has failed. The worker renews the lease. It stops the command if the lease is lost or the task is cancelled.
+/// $FOLKMOOT_FENCING_TOKEN. If the task has prerequisites, $FOLKMOOT_RESULTS_FILE names a JSON file with their results.
+///
+/// If the command exits with 0, the task is done, and its stdout is the result. Otherwise the attempt has failed. The
+/// worker renews the lease. It stops the command if the lease is lost or the task is cancelled.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -59,7 +63,8 @@ pub struct WorkArgs {
     /// The number of commands that may run at the same time
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=JOBS_MAX))]
     jobs: u32,
-    /// Exit when no task is pending. A task that waits for its next attempt is pending
+    /// Exit when no task is pending. The worker waits for further attempts and for prerequisites, unless a prerequisite
+    /// has failed or is cancelled
     #[arg(long)]
     until_empty: bool,
     /// Do not try a task again if the command exits with this code. You can repeat this option
@@ -187,9 +192,17 @@ impl Worker {
         let queue = self.args.queue.as_str();
         let count = |client: Client| async move { client.queues().get(queue).await };
         // A running command may add tasks, or fail.
-        self.busy.get() == 0
-            && (self.nodes.each(DECISION_TIME, count).await)
-                .is_ok_and(|queue| queue.tasks.get(&TaskState::Pending).is_none_or(|pending| *pending == 0))
+        if self.busy.get() > 0 {
+            return false;
+        }
+        let Ok(counted) = self.nodes.each(DECISION_TIME, count).await else { return false };
+        let is_empty = counted.tasks.get(&TaskState::Pending).is_none_or(|pending| *pending == counted.stuck);
+        if is_empty && counted.stuck > 0 && self.stage() == Stage::Working {
+            let advice = format!("`folkmoot task ls --queue {queue} --state blocked` says why");
+            self.output.say(format!("{} cannot go on: {advice}", many(counted.stuck, "blocked task")));
+            self.enter(Stage::Finishing);
+        }
+        is_empty
     }
 
     async fn work_on(&self, claim: &TaskClaim, asked: Duration) -> Result<(), Error> {
@@ -235,17 +248,19 @@ impl Worker {
 
     async fn run_command(
         &self,
-        TaskClaim { task, writes_may_be_missing, .. }: &TaskClaim,
+        TaskClaim { task, results, writes_may_be_missing, .. }: &TaskClaim,
         holding: &Holding<'_>,
         captured: &mut Captured,
     ) -> Result<JobOutcome, Error> {
         let (stdout, stderr) = (pipe::pipe().map_err(cannot_start)?, pipe::pipe().map_err(cannot_start)?);
+        let results = (!results.is_empty()).then(|| results_file(results)).transpose().map_err(cannot_start)?;
         let job = Job {
             command: &self.args.command,
             variables: vec![
                 (QUEUE, task.queue.clone()),
                 (TASK, task.id.clone()),
                 (ATTEMPT, task.attempt.to_string()),
+                (RESULTS_FILE, results.as_ref().map(|path| path.display().to_string()).unwrap_or_default()),
                 writes_variable(*writes_may_be_missing),
             ],
             stdin: payload_file(&task.payload).map_err(cannot_start)?,

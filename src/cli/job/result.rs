@@ -1,5 +1,6 @@
 //! The stdin, stdout and stderr of a task's command.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::os::fd::OwnedFd;
@@ -11,6 +12,7 @@ use folkmoot_server::depth_of;
 use folkmoot_terminal::output::Output;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
+use tempfile::{NamedTempFile, TempPath};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 
@@ -27,6 +29,13 @@ pub fn payload_file(payload: &Value) -> io::Result<OwnedFd> {
     file.write_all(format!("{payload}\n").as_bytes())?;
     file.rewind()?;
     Ok(file.into())
+}
+
+/// A temporary file with the results of a task's prerequisites. They can be too large for a variable.
+pub fn results_file(results: &BTreeMap<String, Value>) -> io::Result<TempPath> {
+    let mut file = NamedTempFile::with_prefix("folkmoot-results-")?;
+    file.write_all(format!("{}\n", json!(results)).as_bytes())?;
+    Ok(file.into_temp_path())
 }
 
 /// The start of a command's stdout, and the end of its stderr.

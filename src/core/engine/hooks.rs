@@ -235,6 +235,8 @@ mutants! {
     DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";
     WritesNotAwaited, "writes-not-awaited", "a lock is granted before the writes of its last holder have arrived";
     ExpiryNotTold, "expiry-not-told", "the grant after an expiry does not say that writes may be missing";
+    PrerequisiteNotAwaited, "prerequisite-not-awaited", "a task can be claimed once its prerequisites have a worker";
+    PrerequisiteDeleted, "prerequisite-deleted", "the retention deletes a task that another one still waits for";
     LeaseGuessed, "lease-guessed", "a member that does not vote says that every lease is held";
     ManualMovesAfterCrash, "manual-moves-after-crash", "any standby gets a VM with manual failover after a crash";
 }

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `state`, `worker`, `attempt`, `not_before_ms`, `result`, `error`, `ended_under`, `expired` | decided by a quorum, under the lock of the task's document | legal transitions, one worker, one token |
 //! | `queue`, `payload`, `priority`, `max_attempts`, `backoff_ms`, `created_ms` | written once, when the task is created | |
+//! | `after`, `earlier_results`, `due_ms` | written once; plain writes cannot change them | the tasks that must be done first |
 //! | `pushed_clock`, `ended_clock` | written once; decided by a quorum | the writes that the task [brings](crate::handover) |
 //! | `progress` | `lww` | written by one worker at a time |
 //! | `cancel` | `flag` | a request on either side of a partition is kept |
@@ -12,15 +13,22 @@
 //! result. `max_attempts` limits the number of runs. After a lease has ended, the old worker and the new worker may run
 //! the task at the same time. They have different tokens.
 
+mod prerequisites;
 pub(crate) mod queue;
 pub mod queue_index;
 pub mod retention;
 mod task;
 pub mod working;
 
+use std::collections::BTreeSet;
+
 pub use folkmoot_base::task_state::TaskState;
-pub use folkmoot_base::tasks::{ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, QUEUE_DEFAULT, TaskSpec};
+pub use folkmoot_base::tasks::{
+    AFTER, ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, Blocker, DUE_MS, EARLIER_RESULTS, FROM_MS, QUEUE_DEFAULT,
+    TaskSpec,
+};
 use folkmoot_core::document::AddressError;
+pub use prerequisites::PREREQUISITES_MAX;
 pub use queue::Queue;
 pub use queue_index::TaskFilter;
 pub use retention::{Retention, RetentionChange};
@@ -42,6 +50,8 @@ pub const COLLECTION: &str = "tasks";
 pub const ATTEMPTS_MAX: u32 = 1_000;
 /// The maximum length of the error text of a failed attempt, in bytes.
 pub const ERROR_MAX: usize = 4_096;
+/// The end of the year 9999, in milliseconds since the Unix epoch.
+const NEVER_MS: u64 = 253_402_300_799_000;
 
 /// The number of tasks that a bulk operation puts to the voters at once. They share their writes to the disk.
 pub const DECIDED_AT_ONCE: usize = 32;
@@ -69,6 +79,29 @@ pub enum TaskError {
         /// The milliseconds that it must still wait.
         ms: u64,
     },
+    /// These prerequisites of the task are not done.
+    #[error("the task is blocked by {}: a worker can claim it when its prerequisites are done", Blocker::summary(.0))]
+    Blocked(Vec<Blocker>),
+    /// This node has no task with the id of this prerequisite.
+    #[error(
+        "the prerequisite `{0}` does not exist on this node: create it first, or leave it out if its retention has \
+         ended"
+    )]
+    NoPrerequisite(String),
+    /// The new task would wait for itself.
+    #[error("task `{id}` would wait for itself through its prerequisite `{other}`: leave that one out")]
+    Circle {
+        /// The new task.
+        id: String,
+        /// The prerequisite that closes the circle.
+        other: String,
+    },
+    /// The task has this many prerequisites.
+    #[error("a task can have {PREREQUISITES_MAX} prerequisites, not {0}: let further tasks wait for groups of them")]
+    Prerequisites(usize),
+    /// The cluster may still have voters that do not know prerequisites.
+    #[error("a task can have prerequisites once the upgrade of the cluster is complete: see `folkmoot status`")]
+    Upgrading,
     /// A name is empty, is too long, or has control characters.
     #[error(transparent)]
     Name(#[from] NameError),
@@ -138,10 +171,18 @@ pub fn fields_of(spec: &TaskSpec, now_ms: u64) -> Result<Map<String, Json>, Task
     if let Some(ms) = [spec.backoff_ms, spec.delay_ms].into_iter().find(|ms| *ms > longest) {
         return Err(TaskError::Wait(ms));
     }
-    let fields = json!({
+    if spec.after.len() > PREREQUISITES_MAX {
+        return Err(TaskError::Prerequisites(spec.after.len()));
+    }
+    let mut fields = json!({
         "queue": spec.queue, "payload": spec.payload, "priority": spec.priority, "created_ms": now_ms,
-        "max_attempts": spec.max_attempts, "backoff_ms": spec.backoff_ms, "from_ms": now_ms + spec.delay_ms,
+        "max_attempts": spec.max_attempts, "backoff_ms": spec.backoff_ms, FROM_MS: now_ms + spec.delay_ms,
     });
+    if !spec.after.is_empty() {
+        let mut seen = BTreeSet::new();
+        fields[AFTER] = spec.after.iter().filter(|id| seen.insert(*id)).cloned().collect();
+        fields[DUE_MS] = std::mem::replace(&mut fields[FROM_MS], NEVER_MS.into());
+    }
     let Json::Object(fields) = fields else { return Ok(Map::new()) };
     Ok(fields)
 }
@@ -171,8 +212,8 @@ mod tests {
     #[test]
     fn task_fields_are_declared_and_decided_fields_have_the_type_quorum() {
         let schema = builtin(COLLECTION).unwrap();
-        let fields = fields_of(&TaskSpec::default(), 5).unwrap();
-        let plain = fields.keys().map(String::as_str).chain(["progress", "cancel"]);
+        let fields = fields_of(&TaskSpec { after: vec!["a".into()], ..TaskSpec::default() }, 5).unwrap();
+        let plain = fields.keys().map(String::as_str).chain(["progress", "cancel", EARLIER_RESULTS]);
         for name in plain {
             assert!(schema.field(name).is_some_and(|field| field.kind != FieldKind::Quorum), "{name}");
         }

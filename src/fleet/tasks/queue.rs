@@ -99,7 +99,9 @@ impl<H: Host> Queue<H> {
                 Err(TaskError::State { state, .. }) if state.is_held() => self.note_lost(),
                 // The task was deleted or has ended.
                 Err(TaskError::NotFound(_)) => {}
-                Err(TaskError::State { .. } | TaskError::Cancelled | TaskError::Early { .. }) => {}
+                Err(
+                    TaskError::State { .. } | TaskError::Cancelled | TaskError::Early { .. } | TaskError::Blocked(_),
+                ) => {}
                 // Skip a task that cannot be claimed, and continue with the next.
                 Err(TaskError::Decide(error @ (DecideError::TooLarge(_) | DecideError::Field { .. }))) => {
                     tracing::warn!(task = picked.id, %error, "the task cannot be claimed");

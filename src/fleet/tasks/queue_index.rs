@@ -9,9 +9,11 @@ use std::sync::Arc;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::Now;
 use folkmoot_core::engine::arrivals::STAMP_ERROR_MS;
+use folkmoot_core::engine::hooks::Mutant;
 
+use super::prerequisites::{Awaited, Edges, Graph, Outlook};
 use super::working::read;
-use super::{COLLECTION, Task, TaskState, is_task};
+use super::{Blocker, COLLECTION, Task, TaskState, is_task};
 use crate::host::{FellBehind, Host, fields};
 
 /// The number of tasks in each state.
@@ -30,6 +32,8 @@ pub struct TaskFilter<'a> {
     pub queue: Option<&'a str>,
     /// Only tasks in this state.
     pub state: Option<TaskState>,
+    /// Only pending tasks that wait for a prerequisite.
+    pub blocked: bool,
     /// Only tasks whose id starts with this text.
     pub prefix: &'a str,
 }
@@ -41,6 +45,10 @@ pub struct QueueActivity {
     pub queue: String,
     /// The number of tasks in each state.
     pub depth: Depth,
+    /// The number of pending tasks that wait for a prerequisite.
+    pub blocked: u64,
+    /// The number of blocked tasks that go on only if somebody retries or creates a prerequisite.
+    pub stuck: u64,
     /// The longest time that a task has been ready for a worker. `None` if no task is ready.
     pub waiting_ms: Option<u64>,
     /// The time since a task last became claimed, running, done or failed. `None` if this node saw no such task.
@@ -54,6 +62,7 @@ pub struct QueueIndex {
     followed: Option<u64>,
     tasks: BTreeMap<Arc<str>, Brief>,
     queues: BTreeMap<String, IndexedQueue>,
+    graph: Graph,
     /// Tasks that this node is asking a quorum about.
     busy: BTreeSet<String>,
     /// Pending tasks that somebody asked to cancel.
@@ -79,6 +88,10 @@ struct Brief {
     since_ms: i64,
     /// The worker that holds the task.
     holder: Option<String>,
+    awaited: Awaited,
+    /// True if a task that is not done has this one as a prerequisite.
+    is_needed: bool,
+    is_expired: bool,
 }
 
 /// Higher priorities come first, then older tasks.
@@ -89,7 +102,7 @@ type Place = (Reverse<i64>, (u64, u64));
 struct IndexedQueue {
     /// The ids in each state. No set is empty.
     ids: BTreeMap<TaskState, BTreeSet<Arc<str>>>,
-    /// Ready and finished tasks, sorted by state and then by `since_ms`.
+    /// Ready tasks, and finished ones that nobody needs. They are sorted by state and then by `since_ms`.
     by_age: BTreeSet<(TaskState, i64, Arc<str>)>,
     /// The highest `since_ms` of the tasks that a worker has or had.
     worked_ms: Option<i64>,
@@ -97,6 +110,10 @@ struct IndexedQueue {
     ready: BTreeSet<(Place, Arc<str>)>,
     /// Tasks that are not due yet, sorted by due time.
     later: BTreeSet<(u64, Arc<str>)>,
+    /// Pending tasks that wait for a prerequisite. A claim never looks at them.
+    blocked: BTreeSet<Arc<str>>,
+    /// The number of those that are stuck.
+    stuck: u64,
     /// Until this time, other nodes probably ask for the same tasks.
     contended_until_ms: u64,
 }
@@ -105,6 +122,25 @@ impl QueueIndex {
     /// True if the index has this task, and it is done, failed or cancelled.
     pub fn is_finished(&self, id: &str) -> bool {
         self.tasks.get(id).is_some_and(|task| task.state.is_finished())
+    }
+
+    /// True if the index remembers nothing about any task.
+    pub fn is_empty(&self) -> bool {
+        self.queues.is_empty() && self.graph.is_empty()
+    }
+
+    pub(super) fn graph(&self) -> &Graph {
+        &self.graph
+    }
+
+    /// Describes a prerequisite, unless it is done.
+    pub(super) fn blocker(&self, id: &str) -> Option<Blocker> {
+        let (state, outlook) = (self.tasks.get(id).filter(|it| !it.is_expired).map(|it| it.state), self.outlook(id));
+        (outlook != Outlook::Done).then(|| Blocker { id: id.to_owned(), state, stuck: outlook == Outlook::Stuck })
+    }
+
+    fn outlook(&self, id: &str) -> Outlook {
+        self.tasks.get(id).map_or(Outlook::Stuck, Brief::outlook)
     }
 
     /// Applies the changes since the last call.
@@ -128,7 +164,7 @@ impl QueueIndex {
     }
 
     fn read_all<H: Host>(&mut self, host: &H) {
-        (self.tasks, self.queues) = Default::default();
+        (self.tasks, self.queues, self.graph) = Default::default();
         self.unwanted.clear();
         self.with_leftovers.clear();
         self.held.clear();
@@ -145,17 +181,69 @@ impl QueueIndex {
         let now = host.now();
         self.with_leftovers.remove(address.id());
         self.with_leftovers.extend(task.iter().filter(|task| task.has_leftovers()).map(|task| task.id.clone()));
-        let Some(task) = task else { return self.set(address.id(), None) };
+        let Some(task) = task else { return self.update(address.id(), None, Edges::new()) };
         let [age_ms, state_age_ms, queue_age_ms] = host.look(|replica| {
             let document = replica.state().document(name);
             ["created_ms", "state", "queue"].map(|field| replica.arrivals().age_ms(document?, field, now))
         });
         let state_age_ms = state_age_ms.or(queue_age_ms).unwrap_or_default();
-        self.set(address.id(), Some(Brief::of(&task, age_ms.unwrap_or_default(), state_age_ms, now)));
+        let brief = Brief::of(&task, age_ms.unwrap_or_default(), state_age_ms, now);
+        self.update(address.id(), Some(brief), Graph::edges_of(&task));
+        if task.state.is_finished() && host.planted(Mutant::PrerequisiteDeleted) {
+            self.refile(address.id(), |brief| brief.is_needed = false);
+        }
         // Otherwise the first claim would have to sort in all tasks.
         if let Some(pending) = self.queues.get_mut(&task.queue) {
             pending.move_due(now.mono_ms(), &self.tasks);
         }
+    }
+
+    /// Stores a task with its prerequisites, and tells the tasks that wait for it.
+    fn update(&mut self, id: &str, mut brief: Option<Brief>, edges: Edges) {
+        if !self.graph.has_edges(id, &edges) {
+            // A missing task is stuck, and so is all that waits for it. If the new edges close a circle, it stays so.
+            if !edges.is_empty() && self.tasks.contains_key(id) {
+                self.update(id, None, Edges::new());
+            }
+            for other in self.graph.replace(id, edges) {
+                let is_needed = self.graph.is_needed(&other);
+                self.refile(&other, |brief| brief.is_needed = is_needed);
+            }
+        }
+        if let Some(brief) = &mut brief {
+            brief.is_needed = self.graph.is_needed(id);
+            for other in self.graph.awaited_by(id) {
+                brief.note(self.tasks.get(other).map(|it| it.since_ms), self.outlook(other));
+            }
+        }
+        let before = self.outlook(id);
+        self.set(id, brief);
+        let mut changes = vec![(Arc::<str>::from(id), before, self.outlook(id))];
+        while let Some((id, before, now)) = changes.pop() {
+            if before == now {
+                continue;
+            }
+            let since_ms = self.tasks.get(&id).map(|it| it.since_ms);
+            for dependent in Vec::from_iter(self.graph.awaiting(&id).cloned()) {
+                let was = self.outlook(&dependent);
+                self.refile(&dependent, |brief| {
+                    brief.awaited.remove(before);
+                    brief.note(since_ms, now);
+                });
+                let is = self.outlook(&dependent);
+                changes.push((dependent, was, is));
+            }
+        }
+    }
+
+    /// Changes what decides the place of a task within its queue.
+    fn refile(&mut self, id: &str, change: impl FnOnce(&mut Brief)) {
+        let only = (Bound::Included(id), Bound::Included(id));
+        let Some((key, brief)) = self.tasks.range_mut::<str, _>(only).next() else { return };
+        let Some(queue) = self.queues.get_mut(&brief.queue) else { return };
+        queue.leave(key, brief);
+        change(brief);
+        queue.enter(key, brief);
     }
 
     fn set(&mut self, id: &str, brief: Option<Brief>) {
@@ -247,10 +335,14 @@ impl QueueIndex {
 
     /// The first `limit` ids after the id `after` that `filter` selects.
     pub fn ids(&self, filter: TaskFilter<'_>, after: Option<&str>, limit: usize) -> Vec<Arc<str>> {
-        let TaskFilter { queue, state, prefix } = filter;
+        let TaskFilter { queue, state, blocked, prefix } = filter;
         let start = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix), Bound::Excluded);
         let queues = self.queues.iter().filter(|(name, _)| queue.is_none_or(|queue| queue == name.as_str()));
-        let sets = queues.flat_map(|(_, it)| &it.ids).filter(|(of, _)| state.is_none_or(|state| state == **of));
+        let sets = queues.flat_map(|(_, it)| match blocked {
+            true => vec![(&TaskState::Pending, &it.blocked)],
+            false => it.ids.iter().collect(),
+        });
+        let sets = sets.filter(|(of, _)| state.is_none_or(|state| state == **of));
         let mut first = BTreeSet::new();
         for (_, ids) in sets {
             for id in ids.range::<str, _>((start, Bound::Unbounded)).take_while(|id| id.starts_with(prefix)) {
@@ -263,7 +355,7 @@ impl QueueIndex {
         first.into_iter().cloned().collect()
     }
 
-    /// The finished tasks of each queue in each state. Those that finished first come first.
+    /// The finished tasks that no other task needs, for each queue and state. Those that finished first come first.
     pub fn finished(&self) -> impl Iterator<Item = (&str, TaskState, impl Iterator<Item = &str>)> {
         self.queues.iter().flat_map(|(queue, pending)| {
             let states = pending.ids.keys().copied().filter(|state| state.is_finished());
@@ -310,20 +402,43 @@ impl Brief {
             due_ms: now.mono_ms() + task.not_before_ms.saturating_sub(now.wall_ms),
             since_ms: signed(now.mono_ms()).saturating_sub(lasted_ms),
             holder: task.worker.clone().filter(|_| task.state.is_held()),
+            awaited: Awaited::default(),
+            is_needed: false,
+            is_expired: task.is_expired(),
         }
     }
 
-    fn waits(&self) -> bool {
-        self.state == TaskState::Pending && !self.cancel
+    /// Counts a prerequisite, which has had its state since `since_ms`.
+    fn note(&mut self, since_ms: Option<i64>, outlook: Outlook) {
+        self.awaited.add(outlook);
+        // The time for which a task was blocked does not count as waiting for a worker.
+        if self.state == TaskState::Pending && outlook == Outlook::Done {
+            self.since_ms = self.since_ms.max(since_ms.unwrap_or(i64::MIN));
+        }
+    }
+
+    fn outlook(&self) -> Outlook {
+        match self.state {
+            TaskState::Done if !self.is_expired => Outlook::Done,
+            state if state.is_finished() || self.awaited.stuck > 0 => Outlook::Stuck,
+            _ => Outlook::Open,
+        }
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.state == TaskState::Pending && self.awaited.undone > 0
     }
 }
 
 impl IndexedQueue {
     fn enter(&mut self, id: &Arc<str>, brief: &Brief) {
         self.ids.entry(brief.state).or_default().insert(id.clone());
-        if brief.waits() {
+        if brief.is_blocked() {
+            self.blocked.insert(id.clone());
+            self.stuck += u64::from(brief.awaited.stuck > 0);
+        } else if brief.state == TaskState::Pending && !brief.cancel {
             self.later.insert((brief.due_ms, id.clone()));
-        } else if brief.state.is_finished() {
+        } else if brief.state.is_finished() && (brief.is_expired || !brief.is_needed) {
             self.by_age.insert((brief.state, brief.since_ms, id.clone()));
         }
         if !matches!(brief.state, TaskState::Pending | TaskState::Cancelled) {
@@ -334,6 +449,9 @@ impl IndexedQueue {
     fn leave(&mut self, id: &Arc<str>, brief: &Brief) {
         if self.ids.get_mut(&brief.state).is_some_and(|ids| ids.remove(id) && ids.is_empty()) {
             self.ids.remove(&brief.state);
+        }
+        if self.blocked.remove(id) {
+            self.stuck -= u64::from(brief.awaited.stuck > 0);
         }
         self.by_age.remove(&(brief.state, brief.since_ms, id.clone()));
         self.ready.remove(&(brief.place, id.clone()));
@@ -353,7 +471,8 @@ impl IndexedQueue {
         self.move_due(now_ms, tasks);
         let age_ms = |since_ms: i64| now_ms.saturating_sub_signed(since_ms);
         let waiting_ms = self.oldest(TaskState::Pending).next().map(|(since_ms, _)| age_ms(since_ms));
-        QueueActivity { queue: queue.to_owned(), depth: self.depth(), waiting_ms, idle_ms: self.worked_ms.map(age_ms) }
+        let (blocked, stuck, idle_ms) = (self.blocked.len() as u64, self.stuck, self.worked_ms.map(age_ms));
+        QueueActivity { queue: queue.to_owned(), depth: self.depth(), blocked, stuck, waiting_ms, idle_ms }
     }
 
     /// Moves all due tasks from `later` to `ready`.

@@ -46,9 +46,9 @@ pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TaskEr
     // With a time in the future, each new task with this id would count as finished.
     let now_ms = tasks.host.look(|replica| plausible_ms(replica, tasks.host.now()));
     let (host, address, decision) = (&tasks.host, address(&task.id)?, task::expire(task, now_ms)?);
-    // Somebody may retry a failed task at this moment. And while the voters remember a task, a new task with its id
+    // Somebody may retry a task that is not done at this moment. And while the voters remember a task, a new task with its id
     // would count as finished. In a busy queue, most tasks are long forgotten and need no decision.
-    let may_be_retried = task.state == TaskState::Failed;
+    let may_be_retried = task.state != TaskState::Done;
     if may_be_retried || host.look(|replica| replica.ballots().remembers(address.as_str())) {
         decide(host, host.draw(), &address, &decision).await?;
     }

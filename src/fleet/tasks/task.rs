@@ -5,7 +5,7 @@ pub use folkmoot_base::tasks::{DECIDED, ENDED_CLOCK, PUSHED_CLOCK, Task};
 use folkmoot_core::engine::paxos::{Decision, Take};
 use serde_json::{Map, Value as Json, json};
 
-use super::{ERROR_MAX, TaskError, TaskState, check_worker};
+use super::{ERROR_MAX, FROM_MS, TaskError, TaskState, check_worker};
 
 /// The outcome that a worker reports for its attempt.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,7 +34,7 @@ pub(super) fn delay(task: &Task, fields: &Map<String, Json>) -> Option<(&'static
     if fields.contains_key("not_before_ms") {
         return Some(("not_before_ms", task.backoff_ms()));
     }
-    fields.get("created_ms").map(|_| ("from_ms", task.not_before_ms.saturating_sub(task.created_ms)))
+    fields.get("created_ms").map(|_| (FROM_MS, task.not_before_ms.saturating_sub(task.created_ms)))
 }
 
 /// Assigns the task to a worker for the duration of a lease.
@@ -43,6 +43,9 @@ pub fn claim(task: &Task, take: Take, now_ms: u64) -> Result<Decision, TaskError
     check(task, task.state == TaskState::Pending, "claimed", "pending")?;
     if task.cancel {
         return Err(TaskError::Cancelled);
+    }
+    if !task.blocked_by.is_empty() {
+        return Err(TaskError::Blocked(task.blocked_by.clone()));
     }
     if task.not_before_ms > now_ms {
         return Err(TaskError::Early { ms: task.not_before_ms - now_ms });
@@ -114,9 +117,9 @@ pub fn cancel(task: &Task) -> Result<Decision, TaskError> {
     Ok(becomes(task, TaskState::Cancelled, []))
 }
 
-/// Puts a failed task back into the queue, and resets its number of attempts.
+/// Puts a failed or cancelled task back into the queue, and resets its number of attempts.
 pub fn retry(task: &Task) -> Result<Decision, TaskError> {
-    check(task, task.state == TaskState::Failed, "tried again", "failed")?;
+    check(task, matches!(task.state, TaskState::Failed | TaskState::Cancelled), "tried again", "failed or cancelled")?;
     if task.cancel {
         return Err(TaskError::Cancelled);
     }
@@ -182,7 +185,7 @@ pub fn restored(mut fields: Map<String, Json>, now_ms: u64) -> Map<String, Json>
     let task = Task::of("", &fields, Vec::new());
     // Another cluster would wait for these writes in vain.
     fields.retain(|field, _| field != PUSHED_CLOCK && field != ENDED_CLOCK);
-    if task.expired.is_none() && fields.contains_key("from_ms") && fields.contains_key("created_ms") {
+    if task.expired.is_none() && fields.contains_key(FROM_MS) && fields.contains_key("created_ms") {
         fields.insert("created_ms".to_owned(), json!(task.created_ms.max(now_ms.min(task.not_before_ms))));
     }
     if task.state.is_held() {

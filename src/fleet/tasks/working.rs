@@ -1,15 +1,16 @@
 //! The workflow of a task: claim, start, end, cancel. A quorum ensures that only one worker at a time holds the task.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use folkmoot_core::document::{Address, AddressError};
+use folkmoot_core::document::{Address, AddressError, Edit};
 use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use folkmoot_core::engine::session::{Dropped, SessionToken};
 use serde_json::{Map, Value as Json};
 
 use super::queue_index::QueueIndex;
 use super::task::{ENDED_CLOCK, PUSHED_CLOCK};
-use super::{COLLECTION, Ended, Task, TaskError, TaskSpec, TaskState, fields_of, is_task, task};
+use super::{COLLECTION, EARLIER_RESULTS, Ended, Task, TaskError, TaskSpec, TaskState, fields_of, is_task, task};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::handover;
 use crate::host::{Host, fields, locked};
@@ -32,6 +33,8 @@ pub struct Tasks<H> {
 pub struct Claim<T> {
     /// The task after the claim.
     pub task: Task,
+    /// The result of each prerequisite, by its id.
+    pub results: BTreeMap<String, Json>,
     /// The length of the lease.
     pub lease: Duration,
     /// The fencing token, and the time for which it is valid.
@@ -80,9 +83,14 @@ impl<H: Host> Tasks<H> {
         self.host.look(|replica| replica.sessions().missing_of(&task.ended_clock) == 0)
     }
 
-    /// The fields of a task that this node creates now.
-    pub fn new_fields(&self, spec: &TaskSpec) -> Result<Map<String, Json>, TaskError> {
+    /// The fields of a task that this node creates now. Waits a moment for prerequisites that have not arrived.
+    pub async fn new_fields(&self, id: &str, spec: &TaskSpec) -> Result<Map<String, Json>, TaskError> {
         let mut fields = fields_of(spec, self.host.now().wall_ms)?;
+        // If the task exists, its creator must learn that, also after the prerequisites have been deleted.
+        if !spec.after.is_empty() && self.get(id).is_err() {
+            let results = self.admit_prerequisites(id, &spec.after).await?;
+            fields.extend((!results.is_empty()).then(|| (EARLIER_RESULTS.to_owned(), results.into())));
+        }
         let mut writes = handover::token(&self.host, &SessionToken::default());
         // The writes of a replica arrive in order, so whoever has the task has the earlier ones.
         let own = self.host.look(|replica| replica.id().key());
@@ -111,9 +119,10 @@ impl<H: Host> Tasks<H> {
         read(&mut index)
     }
 
-    /// Reads a task from the fields of its document.
+    /// Reads a task from the fields of its document. The caller must not hold the lock of the replica or the index.
     pub fn task(&self, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Task {
         let mut task = read(&self.host, id, fields, stale);
+        task.blocked_by = self.blockers(&task);
         task.lease = task.state.is_held().then(|| lease_of(&self.host, &format!("{COLLECTION}/{id}"), None));
         task.writes_may_be_missing = task.state.is_finished()
             && (task.ended_clock.dropped() == Some(Dropped::Writes) || !self.has_writes(&task));
@@ -125,6 +134,7 @@ impl<H: Host> Tasks<H> {
     /// [`LeaseKeeper`](crate::leases::LeaseKeeper) warns you before the lease ends.
     pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TaskError> {
         admit(&self.host, worker).await?;
+        self.refresh_prerequisites(id).await?;
         let claimed = self.take(id, worker, lease).await;
         if let Err(TaskError::State { state, .. }) = &claimed
             && state.is_held()
@@ -144,13 +154,18 @@ impl<H: Host> Tasks<H> {
         let mut grant = grant.ok_or(TaskError::Decide(QuorumError::Unknown.into()))?;
         grant.clock.merge(&task.pushed_clock);
         grant.clock.merge(&task.ended_clock);
+        grant.clock.merge(&self.inputs(&task).writes);
         let grant = handover::receive(&self.host, grant, lease).await;
-        // A decision can take seconds, and the worker may have been drained meanwhile.
-        if let Err(withheld) = self.host.look(|replica| check_takes_work(replica, worker)) {
-            self.end(id, grant.token, &Ended::GivenBack).await?;
-            return Err(withheld.into());
-        }
-        Ok(Claim { task, lease, grant })
+        // A decision can take seconds, and the worker may have been drained meanwhile. And only now is this node sure to
+        // see the prerequisites that the task's creator saw, and not older tasks with their ids.
+        let inputs = self.inputs(&task);
+        let refusal = match self.host.look(|replica| check_takes_work(replica, worker)) {
+            Err(withheld) => withheld.into(),
+            Ok(()) if !inputs.blockers.is_empty() => TaskError::Blocked(inputs.blockers),
+            Ok(()) => return Ok(Claim { task, results: inputs.results, lease, grant }),
+        };
+        self.end(id, grant.token, &Ended::GivenBack).await?;
+        Err(refusal)
     }
 
     /// Renews the lease.
@@ -208,8 +223,15 @@ impl<H: Host> Tasks<H> {
         }
     }
 
-    /// Puts a failed task back into the queue, and resets its number of attempts.
+    /// Puts a failed or cancelled task back into the queue, and resets its number of attempts.
     pub async fn retry(&self, id: &str) -> Result<Task, TaskError> {
+        if self.get(id)?.cancel {
+            // The request to cancel goes first, or a voter would follow it again. It stays if the retry is refused.
+            read_decided(&self.host, &address(id)?).await?;
+            task::retry(&Task { cancel: false, ..self.get(id)? })?;
+            self.host.edit(&address(id)?, vec![Edit::set("cancel", false)])?;
+            self.host.durable().await?;
+        }
         Ok(self.decide(id, task::retry).await?.0)
     }
 

@@ -5,7 +5,7 @@ use std::cell::{LazyCell, OnceCell};
 use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::document::{Address, DocumentView, Edit, Patch, PatchError, Revision, Schema, Write, path};
 use folkmoot_core::engine::{Now, Replica};
-use folkmoot_fleet::vms;
+use folkmoot_fleet::{tasks, vms};
 use json_patch::PatchOperation;
 use serde_json::{Map, Value as Json};
 
@@ -81,6 +81,41 @@ pub(crate) fn refuse_false_stop(replica: &Replica, index: usize, write: &Documen
     let vm = view.map(|view| vms::Vm::of(write.address.id(), &view.fields, Vec::new()));
     match vm.and_then(|vm| vm.host.filter(|host| vm.running_on.contains(host))) {
         Some(host) => Err(WriteError::Runs { index, address: write.address.clone(), host }),
+        None => Ok(()),
+    }
+}
+
+/// Refuses to change what a task waits for. Only the creation of a task checks its prerequisites.
+pub(crate) fn refuse_new_prerequisites(
+    replica: &Replica,
+    index: usize,
+    write: &DocumentWrite,
+) -> Result<(), WriteError> {
+    let current = replica.view(write.address.as_str()).map(|view| view.fields).unwrap_or_default();
+    let changes = |field: &&str| match &write.body {
+        WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields) => {
+            fields.get(*field) != current.get(*field)
+        }
+        WriteBody::MergePatch(patch) => {
+            patch.get(*field).is_some_and(|value| value != current.get(*field).unwrap_or(&Json::Null))
+        }
+        WriteBody::Edits(edits) => edits.iter().any(|edit| edit.field() == *field),
+        WriteBody::JsonPatch(patch) => {
+            let reaches = |path: &str| path.split('/').nth(1).map_or(current.contains_key(*field), |it| it == *field);
+            patch.0.iter().any(|step| match step {
+                PatchOperation::Test(_) => false,
+                PatchOperation::Move(step) => reaches(step.from.as_str()) || reaches(step.path.as_str()),
+                step => reaches(step.path().as_str()),
+            })
+        }
+        WriteBody::Delete => false,
+    };
+    let fixed: &[&'static str] = match current.contains_key(tasks::AFTER) {
+        true => &[tasks::AFTER, tasks::EARLIER_RESULTS, tasks::FROM_MS, tasks::DUE_MS],
+        false => &[tasks::AFTER],
+    };
+    match fixed.iter().copied().find(changes) {
+        Some(field) => Err(WriteError::Prerequisites { index, address: write.address.clone(), field }),
         None => Ok(()),
     }
 }

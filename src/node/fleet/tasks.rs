@@ -86,11 +86,11 @@ impl Queue {
     pub async fn retry_failed(&self, after: Option<&str>) -> Result<QueueRetried, TaskError> {
         self.0.host.check_intact().map_err(WriteError::from)?;
         let tasks = Tasks::of(&self.0.host);
-        let filter = TaskFilter { queue: Some(&self.0.name), state: Some(TaskState::Failed), prefix: "" };
+        let filter = TaskFilter { queue: Some(&self.0.name), state: Some(TaskState::Failed), ..TaskFilter::default() };
         let (ids, next) = tasks.page_of_ids(filter, after, RETRIED_MAX);
         let mut outcome = QueueRetried { next, ..QueueRetried::default() };
         for ids in ids.chunks(DECIDED_AT_ONCE) {
-            for result in join_all(ids.iter().map(|id| tasks.retry(id))).await {
+            for result in join_all(ids.iter().map(|id| tasks.retry_unless_cancelled(id))).await {
                 match result {
                     Ok(_) => outcome.retried += 1,
                     Err(
@@ -120,7 +120,7 @@ impl Tasks {
         if !is_task(id) {
             return Err(TaskError::NotATask(id.to_owned()));
         }
-        let fields = self.0.new_fields(spec)?;
+        let fields = self.0.new_fields(id, spec).await?;
         self.0.host.create(address(id)?, fields).await?.ok_or_else(|| TaskError::Exists(id.to_owned()))
     }
 
@@ -138,6 +138,10 @@ impl Tasks {
             let is_wanted = |task: &Task| filter.state.is_none_or(|state| task.state == state);
             (ids.iter().filter_map(|id| self.get(id).ok()).filter(is_wanted).collect(), next)
         })?)
+    }
+
+    async fn retry_unless_cancelled(&self, id: &str) -> Result<Task, TaskError> {
+        if self.get(id)?.cancel { Err(TaskError::Cancelled) } else { self.retry(id).await }
     }
 
     fn page_of_ids(
@@ -246,7 +250,7 @@ impl Tasks {
         self.0.cancel(id).await
     }
 
-    /// Puts a failed task back into the queue, and resets its number of attempts.
+    /// Puts a failed or cancelled task back into the queue, and resets its number of attempts.
     pub async fn retry(&self, id: &str) -> Result<Task, TaskError> {
         self.0.retry(id).await
     }

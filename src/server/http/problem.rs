@@ -247,7 +247,7 @@ impl From<WriteError> for Problem {
                 true => advised(Kind::StorageFull, &format!("free some space. {REPEAT}")),
                 false => advised(Kind::Storage, &format!("see this node's log. {REPEAT}")),
             },
-            WriteError::Reserved { .. } => Self::new(Kind::DoesNotFit, said),
+            WriteError::Reserved { .. } | WriteError::Prerequisites { .. } => Self::new(Kind::DoesNotFit, said),
             WriteError::Definition { address, error, .. } => of_definition(address.collection(), &error, said),
             WriteError::Broken(broken) => broken.into(),
             WriteError::Busy { .. } => advised(Kind::Busy, "try again"),

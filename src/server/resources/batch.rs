@@ -53,6 +53,7 @@ fn index_of(error: &WriteError) -> Option<usize> {
         | WriteError::Precondition { index, .. }
         | WriteError::Frozen { index, .. }
         | WriteError::Reserved { index, .. }
+        | WriteError::Prerequisites { index, .. }
         | WriteError::Definition { index, .. }
         | WriteError::Runs { index, .. }
         | WriteError::Plan { index, .. }

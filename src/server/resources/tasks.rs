@@ -39,12 +39,14 @@ const CONTACT_EVERY: Duration = Duration::from_secs(1);
 /// An answer with finished tasks ends when it has this size.
 const FINISHED_BYTES_MAX: usize = 1 << 20;
 
+const BLOCKED: &str = "blocked";
+
 static PREFIX: Parameter = Parameter::text("prefix", ID_BYTES_MAX, "Only tasks whose id starts with this text.");
 static QUEUE: Parameter = Parameter::text("queue", NAME_MAX, "Only tasks of this queue.");
 static STATE: Parameter = Parameter::one_of(
     "state",
-    &["pending", "claimed", "running", "done", "failed", "cancelled"],
-    "Only tasks in this state.",
+    &["pending", BLOCKED, "claimed", "running", "done", "failed", "cancelled"],
+    "Only tasks in this state. `blocked` selects the pending tasks that wait for a prerequisite.",
 );
 
 pub(crate) fn operations(api: &mut Operations) {
@@ -132,7 +134,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/retry", "retryTask", retry)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
-        .description("Puts a failed task back into its queue.")
+        .description("Puts a failed or cancelled task back into its queue.")
         .problems_of(DECIDES);
     api.on("GET /v1/queues", "listQueues", queues)
         .needs(Role::Read, Subject::Collection(tasks::COLLECTION))
@@ -175,7 +177,8 @@ pub(crate) fn operations(api: &mut Operations) {
 async fn list(req: ApiRequest) -> HandlerResult<Tasks> {
     let state = req.params.text(&STATE).and_then(|name| name.parse().ok());
     let (queue, prefix) = (req.params.text(&QUEUE), req.params.text(&PREFIX).unwrap_or_default());
-    Ok(req.node.tasks().list(TaskFilter { queue, state, prefix }, req.params.after(), req.params.limit())?.into())
+    let filter = TaskFilter { queue, state, blocked: req.params.text(&STATE) == Some(BLOCKED), prefix };
+    Ok(req.node.tasks().list(filter, req.params.after(), req.params.limit())?.into())
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Task> {
@@ -222,11 +225,20 @@ async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) 
 }
 
 async fn create(req: ApiRequest, spec: TaskSpec) -> HandlerResult<Receipt> {
+    admit_prerequisites(&req, &spec.after).await?;
     Ok(req.node.tasks().create(req.name(), &spec).await?)
+}
+
+/// A task passes on the results of its prerequisites, so the token must cover them. The request may also have to wait
+/// for them.
+async fn admit_prerequisites(req: &ApiRequest, after: &[String]) -> HandlerResult<()> {
+    after.iter().try_for_each(|id| req.caller.check_document(&format!("{}/{id}", tasks::COLLECTION)))?;
+    if after.is_empty() { Ok(()) } else { req.wait_for_others().await }
 }
 
 async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaimRequest) -> HandlerResult<TaskClaim> {
     req.wait_for_others().await?;
+    admit_prerequisites(&req, &req.node.tasks().get(req.name())?.after).await?;
     let claim = req.node.tasks().claim(req.name(), &worker, Duration::from_millis(lease_ms)).await?;
     undo_if_left(&req, &claim).await?;
     note_contact(&req, &worker, None);
@@ -247,6 +259,7 @@ fn claimed(claim: Claim) -> TaskClaim {
     let Grant { token, expires, clock, writes_may_be_missing, .. } = claim.grant;
     TaskClaim {
         task: claim.task,
+        results: claim.results,
         token,
         expires_in_ms: left_ms(expires),
         clock: clock.to_string(),
@@ -313,10 +326,11 @@ async fn retry(req: ApiRequest) -> HandlerResult<Task> {
     Ok(req.node.tasks().retry(req.name()).await?)
 }
 
-fn counted(req: &ApiRequest, QueueActivity { queue, depth, waiting_ms, .. }: QueueActivity) -> HandlerResult<Queue> {
+fn counted(req: &ApiRequest, activity: QueueActivity) -> HandlerResult<Queue> {
+    let QueueActivity { queue, depth, blocked, stuck, waiting_ms, .. } = activity;
     let count = |state| (state, depth.get(&state).copied().unwrap_or_default());
     let retention = req.node.queue(&queue).retention()?;
-    Ok(Queue { queue, tasks: TaskState::ALL.map(count).into(), waiting_ms, retention })
+    Ok(Queue { queue, tasks: TaskState::ALL.map(count).into(), blocked, stuck, waiting_ms, retention })
 }
 
 async fn queues(req: ApiRequest) -> HandlerResult<Queues> {
@@ -343,6 +357,7 @@ async fn push(req: ApiRequest, spec: TaskSpec) -> HandlerResult {
         let detail = format!("the body names the queue `{named}`, but the path names `{path}`; nothing was written");
         return Err(Problem::new(Kind::BadTask, detail));
     }
+    admit_prerequisites(&req, &spec.after).await?;
     let (id, receipt) = req.node.queue(req.name()).push(&spec).await?;
     Ok(pushed(&req, id, receipt))
 }
@@ -390,7 +405,9 @@ impl From<TaskError> for Problem {
             TaskError::Withheld(_) => Self::new(Kind::Drained, said),
             TaskError::Contended(_) => Self::new(Kind::Busy, said),
             TaskError::State { state, .. } => unchanged(Kind::WrongState).with("state", state.name()),
-            TaskError::Cancelled | TaskError::Expired | TaskError::Early { .. } => unchanged(Kind::WrongState),
+            TaskError::Cancelled | TaskError::Expired | TaskError::Early { .. } | TaskError::Blocked(_) => {
+                unchanged(Kind::WrongState)
+            }
             TaskError::Address(error) => error.into(),
             TaskError::Decide(DecideError::NotHolder { address, token: 1.., now: 0 }) => {
                 let said = format!("nobody has claimed task `{}`: check the name", address.id());

@@ -98,7 +98,11 @@ impl Leases {
         Ok("got".into())
     }
 
-    async fn handle(&self, TaskClaim { task, .. }: TaskClaim, command: &Value) -> Result<Value, AttemptFailed> {
+    async fn handle(
+        &self,
+        TaskClaim { task, results, .. }: TaskClaim,
+        command: &Value,
+    ) -> Result<Value, AttemptFailed> {
         // The script may cut the network before the answer arrives.
         let _ = self.client.tasks().progress(&task.id, &TaskProgress { progress: task.attempt.into() }).await;
         match task.payload.as_str().unwrap() {
@@ -112,7 +116,7 @@ impl Leases {
             }
             _ => {}
         }
-        Ok("returned".into())
+        Ok(if results.is_empty() { "returned".into() } else { json!(results) })
     }
 }
 
@@ -232,7 +236,8 @@ async fn run(session: Session, command: Value) -> Result<Value, SessionError> {
         }
         "push" => {
             let payload = command["payload"].clone();
-            let spec = TaskSpec { payload, max_attempts: 2, backoff_ms: 1, ..TaskSpec::default() };
+            let after = serde_json::from_value(command["after"].clone()).unwrap_or_default();
+            let spec = TaskSpec { payload, after, max_attempts: 2, backoff_ms: 1, ..TaskSpec::default() };
             return Ok(session.push(text(&command, "queue"), &spec)?.await?.id.into());
         }
         "result" => {

@@ -232,6 +232,21 @@ async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
     assert!(refused.failed(6).contains("has the format 8"));
 }
 
+#[tokio::test]
+#[ignore = "needs the previous version: run `just upgrade`"]
+async fn the_previous_version_never_hands_out_a_blocked_task() {
+    let mut cluster = Cluster::voting(1).await;
+    cluster[0].http.post("/v1/tasks/a", json!({ "queue": "other" })).await.ok();
+    cluster[0].http.post("/v1/tasks/b", json!({ "queue": "q", "after": ["a"] })).await.ok();
+    cluster.launch(previous(cluster.next("sled"))).await;
+    cluster.agree().await;
+    let (old, claim) = (&cluster[1].http, json!({ "worker": "w", "lease_ms": 60_000 }));
+    let next = async |queue: &str| old.post(&format!("/v1/queues/{queue}/claim"), claim.clone()).await;
+    eventually("a claim of the free task", async || next("other").await.json(), |it| it["task"]["id"] == "a").await;
+    assert_eq!(next("q").await.ok()["task"], Value::Null);
+    old.post("/v1/tasks/b/claim", claim.clone()).await.refused(409, "wrong-state");
+}
+
 /// Starts a node of the previous version that the cluster must refuse. It joins once the document is deleted.
 async fn is_refused_because_of(cluster: &Cluster, document: &str) {
     let launch = previous(cluster.next("sled"));

@@ -7,6 +7,7 @@ pub mod drain;
 pub mod idle;
 pub mod jobs;
 pub mod messages;
+pub mod prerequisites;
 pub mod retention;
 pub mod services;
 pub mod tasks;

@@ -6,16 +6,16 @@ use serde_json::{Value, json};
 use super::drain::cli;
 use crate::harness::{Cluster, Http, Reply, eventually};
 
-async fn create(http: &Http, queue: &str, id: &str) {
+pub async fn create(http: &Http, queue: &str, id: &str) {
     http.post(&format!("/v1/tasks/{id}"), json!({ "queue": queue, "max_attempts": 1 })).await.ok();
 }
 
-async fn claim(http: &Http, id: &str) -> Reply {
+pub async fn claim(http: &Http, id: &str) -> Reply {
     http.post(&format!("/v1/tasks/{id}/claim"), json!({ "worker": "w", "lease_ms": 600_000 })).await
 }
 
 /// Returns the fencing token.
-async fn finish(http: &Http, id: &str, error: Option<&str>) -> u64 {
+pub async fn finish(http: &Http, id: &str, error: Option<&str>) -> u64 {
     let token = claim(http, id).await.ok()["token"].as_u64().unwrap();
     let (verb, report) = match error {
         Some(error) => ("fail", json!({ "token": token, "error": error })),
@@ -25,7 +25,7 @@ async fn finish(http: &Http, id: &str, error: Option<&str>) -> u64 {
     token
 }
 
-async fn only_these_stay(http: &Http, ids: &[&str]) {
+pub async fn only_these_stay(http: &Http, ids: &[&str]) {
     let list = async || http.list("tasks").await.into_iter().map(|(id, _)| id).collect::<Vec<_>>();
     eventually("the deletions", list, |listed| listed == ids).await;
 }

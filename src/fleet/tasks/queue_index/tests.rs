@@ -13,7 +13,8 @@ fn a_task_from_a_fast_clock_comes_before_tasks_that_arrived_later() {
 
 fn brief(state: TaskState, priority: i64, created_ms: u64, due_ms: u64) -> Option<Brief> {
     let (queue, place) = ("q".to_owned(), (Reverse(priority), (created_ms, created_ms)));
-    Some(Brief { queue, state, cancel: false, place, due_ms, since_ms: due_ms as i64, holder: None })
+    let new = Brief::of(&Task::of("t", &Default::default(), Vec::new()), 0, 0, Now::default());
+    Some(Brief { queue, state, place, due_ms, since_ms: due_ms as i64, ..new })
 }
 
 fn drain(queue_index: &mut QueueIndex, now_ms: u64) -> Vec<String> {
@@ -70,4 +71,90 @@ fn a_removed_task_leaves_nothing_in_the_index() {
     assert_eq!((queue_index.unwanted().count(), drain(&mut queue_index, 9).len()), (0, 0));
     queue_index.set("a", None);
     assert!(queue_index.queues.is_empty() && queue_index.tasks.is_empty());
+}
+
+fn put(index: &mut QueueIndex, id: &str, state: TaskState, after: &[&str]) {
+    let after = after.iter().filter(|_| state != TaskState::Done);
+    index.update(id, brief(state, 0, 1, 0), after.map(|other| ((*other).into(), true)).collect());
+}
+
+/// The numbers of blocked and of stuck tasks.
+fn held_up(index: &mut QueueIndex) -> (u64, u64) {
+    let activity = index.activity_of("q", 0);
+    (activity.blocked, activity.stuck)
+}
+
+#[test]
+fn a_failure_makes_all_later_tasks_stuck_until_it_is_retried() {
+    let mut index = QueueIndex::default();
+    for (id, after) in [("d", &["b", "c"][..]), ("b", &["a"]), ("c", &["a"]), ("a", &[])] {
+        put(&mut index, id, TaskState::Pending, after);
+    }
+    assert_eq!((held_up(&mut index), drain(&mut index, 0)), ((3, 0), vec!["a".to_owned()]));
+    put(&mut index, "a", TaskState::Failed, &[]);
+    assert_eq!(held_up(&mut index), (3, 3));
+    assert_eq!(["a", "b"].map(|id| index.blocker(id).unwrap().to_string()), ["a (failed)", "b (stuck)"]);
+    put(&mut index, "a", TaskState::Pending, &[]);
+    assert_eq!(held_up(&mut index), (3, 0));
+    put(&mut index, "a", TaskState::Done, &[]);
+    put(&mut index, "b", TaskState::Done, &["a"]);
+    assert_eq!((held_up(&mut index), drain(&mut index, 0)), ((1, 0), vec!["c".to_owned()]));
+}
+
+#[test]
+fn a_prerequisite_is_offered_for_deletion_only_when_its_dependents_are_done() {
+    let mut index = QueueIndex::default();
+    let deletable = |index: &QueueIndex| index.finished().flat_map(|(.., ids)| ids).collect::<Vec<_>>().join(" ");
+    put(&mut index, "a", TaskState::Done, &[]);
+    assert_eq!(deletable(&index), "a");
+    for (state, expected) in [(TaskState::Running, ""), (TaskState::Failed, "b"), (TaskState::Done, "a b")] {
+        put(&mut index, "b", state, &["a"]);
+        assert_eq!(deletable(&index), expected, "{state}");
+    }
+}
+
+/// The expected counts are worked out anew after each change, from the definitions. The changes also make circles.
+#[test]
+fn the_counts_follow_from_the_tasks_in_any_order_of_changes() {
+    const IDS: [&str; 5] = ["a", "b", "c", "d", "e"];
+    let (mut index, mut tasks, mut dice) = (QueueIndex::default(), BTreeMap::new(), 1_u64);
+    let mut roll = |sides: usize| {
+        dice = dice.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(1);
+        (dice >> 40) as usize % sides
+    };
+    for _ in 0..5_000 {
+        let id = IDS[roll(5)];
+        let kept = tasks.remove(id).filter(|_| roll(4) > 0).map(|(_, after)| after);
+        let after: Vec<&str> = kept.unwrap_or_else(|| IDS.into_iter().filter(|_| roll(5) == 0).collect());
+        match TaskState::ALL.into_iter().chain([TaskState::Pending; 5]).nth(roll(12)) {
+            Some(state) => {
+                put(&mut index, id, state, &after);
+                tasks.insert(id, (state, after));
+            }
+            None => index.update(id, None, Edges::new()),
+        }
+        let done = BTreeSet::from_iter(tasks.iter().filter(|(_, it)| it.0 == TaskState::Done).map(|(id, _)| *id));
+        let mut can_end = done.clone();
+        for (id, (state, after)) in IDS.iter().flat_map(|_| &tasks) {
+            if !state.is_finished() && after.iter().all(|other| can_end.contains(other)) {
+                can_end.insert(*id);
+            }
+        }
+        let waiting_for = |good: &BTreeSet<&str>| {
+            let pending = tasks.values().filter(|(state, _)| *state == TaskState::Pending);
+            pending.filter(|(_, after)| !after.iter().all(|other| good.contains(other))).count() as u64
+        };
+        assert_eq!(held_up(&mut index), (waiting_for(&done), waiting_for(&can_end)), "{tasks:?}");
+    }
+    IDS.into_iter().for_each(|id| index.update(id, None, Edges::new()));
+    assert!(index.is_empty());
+}
+
+#[test]
+fn a_claim_has_no_blocked_task_to_skip() {
+    let mut index = QueueIndex::default();
+    (0..1_000).for_each(|n| put(&mut index, &n.to_string(), TaskState::Pending, &["free"]));
+    put(&mut index, "free", TaskState::Pending, &[]);
+    assert_eq!(drain(&mut index, 0), ["free"]);
+    assert_eq!((index.queues["q"].ready.len(), index.queues["q"].later.len()), (1, 0));
 }

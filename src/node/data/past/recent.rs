@@ -80,9 +80,15 @@ fn is_bookkeeping(collection: &str) -> bool {
 fn is_internal_field(collection: &str, field: &str) -> bool {
     match collection {
         vms::COLLECTION => ["running_under", "supervised_under"].contains(&field),
-        tasks::COLLECTION => {
-            ["pushed_clock", "ended_clock", "ended_under", "agent_present_at", "agent_heartbeat"].contains(&field)
-        }
+        tasks::COLLECTION => [
+            "pushed_clock",
+            "ended_clock",
+            "ended_under",
+            tasks::EARLIER_RESULTS,
+            "agent_present_at",
+            "agent_heartbeat",
+        ]
+        .contains(&field),
         _ => false,
     }
 }

@@ -9,7 +9,7 @@
 //! | `admit` | the store stays far behind | urgent writes, and those that cannot wait |
 //! | `check_vms` | it deletes a VM that runs | |
 //! | `check_step` | the node has begun to stop, or a repeat of the request came first | |
-//! | | it lists a VM as stopped that a worker holds | all but [`Origin::Client`] |
+//! | | it lists a VM as stopped that a worker holds, or changes what a task waits for | all but [`Origin::Client`] |
 //! | | it changes a frozen field | [`Origin::Upkeep`] |
 //!
 //! Then [`resolve`](crate::data::plan::resolve) checks the preconditions, and the engine checks its fences, the size
@@ -21,12 +21,13 @@ use std::sync::atomic::Ordering;
 use folkmoot_core::document::collections::{self, Property};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::presence::changes_only_presence;
+use folkmoot_fleet::tasks;
 use folkmoot_fleet::vms::{self, Vms};
 
 use super::apply::Transaction;
 use super::{DocumentWrite, WriteBody, WriteError};
 use crate::data::DataNode;
-use crate::data::plan::{refuse_false_stop, refuse_frozen};
+use crate::data::plan::{refuse_false_stop, refuse_frozen, refuse_new_prerequisites};
 use crate::data::reserved::{check_plain, check_schema_change};
 
 /// The approximate size of a write in the log, without its values.
@@ -131,8 +132,10 @@ impl DataNode {
             return Ok(());
         }
         writes.iter().enumerate().try_for_each(|(index, write)| {
-            if *origin == Origin::Client && write.address.collection() == vms::COLLECTION {
-                refuse_false_stop(replica, index, write)?;
+            match (origin, write.address.collection()) {
+                (Origin::Client, vms::COLLECTION) => refuse_false_stop(replica, index, write)?,
+                (Origin::Client, tasks::COLLECTION) => refuse_new_prerequisites(replica, index, write)?,
+                _ => {}
             }
             refuse_frozen(replica, index, write, writes)
         })

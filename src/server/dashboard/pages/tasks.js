@@ -22,6 +22,8 @@ export const TASK_TONES = {
   failed: 'bad',
 };
 const STATES = Object.keys(TASK_TONES);
+const RETRIED = ['failed', 'cancelled'];
+const BLOCKERS_SHOWN = 3;
 
 /** The counts are cheap to read. A watch would send an event for each step of each task. */
 export const useQueues = (version) => useAnswer('v1/queues', { version });
@@ -58,20 +60,23 @@ function Queues({ items, queue, state, onDone }) {
         <h2>${queue ? html`<a href=${link('tasks', { state })}>All queues</a> / ${queue}` : 'Queues'}</h2>
         ${counts.failed > 0 && editHint('retry')}
       </div>
-      <${PagedTable} label="Queues" columns=${queueColumns(onDone)} rows=${rows} rowsMax=${QUEUES_PER_PAGE}
-        keyOf=${({ queue }) => queue} none="This queue has no tasks." />
+      <${PagedTable} label="Queues" columns=${queueColumns(onDone, rows.some((it) => it.blocked))} rows=${rows}
+        rowsMax=${QUEUES_PER_PAGE} keyOf=${({ queue }) => queue} none="This queue has no tasks." />
     </section>`}`;
 }
 
-function queueColumns(onDone) {
+function queueColumns(onDone, hasBlocked) {
   const count = (state) => ({ queue, tasks }) => tasks[state]
     ? html`<a class=${TASK_TONES[state]} href=${link('tasks', { queue, state })}>${number(tasks[state])}</a>`
     : html`<span class="muted">0</span>`;
+  const blocked = ({ queue, blocked, stuck }) => blocked > 0 && html`<a class=${stuck ? 'bad' : 'waits'}
+    href=${link('tasks', { queue, state: 'blocked' })}>${number(blocked)}</a>`;
   const retry = ({ queue, tasks }) => tasks.failed > 0 && html`<${RetryQueue} ...${{ queue, onDone }} />`;
   return {
     Queue: ({ queue }) => html`<a href=${link('tasks', { queue })}>${queue}</a>`,
     States: ({ tasks }) => html`<${Bar} counts=${tasks} tones=${TASK_TONES} />`,
     ...Object.fromEntries(STATES.map((state) => [state[0].toUpperCase() + state.slice(1), count(state)])),
+    ...(hasBlocked && { Blocked: blocked }),
     'Longest wait': ({ waiting_ms: ms }) => ms != null && duration(ms),
     ...(editing.value && { Action: retry }),
   };
@@ -79,8 +84,14 @@ function queueColumns(onDone) {
 
 const taskColumns = (onDone) => ({
   Task: ({ id }) => documentLink(`tasks/${id}`, id),
-  State: ({ state, stale }) => [badge(state, TASK_TONES[state]), stale?.length > 0 && badge('stale', 'warn')],
-  ...(editing.value && { Action: ({ id, state }) => state === 'failed' && html`<${Retry} ...${{ id, onDone }} />` }),
+  State: ({ state, stale, blocked_by: blockers }) => [
+    badge(state, TASK_TONES[state]),
+    blockers && badge('blocked', blockers[0].stuck ? 'bad' : 'waits'),
+    stale?.length > 0 && badge('stale', 'warn'),
+  ],
+  ...(editing.value && {
+    Action: ({ id, state }) => RETRIED.includes(state) && html`<${Retry} ...${{ id, onDone }} />`,
+  }),
   Queue: ({ queue }) => queue,
   Worker: ({ worker }) => worker,
   Attempt: (task) => `${task.attempt} of ${task.max_attempts}`,
@@ -88,7 +99,15 @@ const taskColumns = (onDone) => ({
   Details: details,
 });
 
+function waitsFor(blockers) {
+  const reason = ({ state, stuck }) => (stuck && state === 'pending' ? 'stuck' : (state ?? 'missing'));
+  const one = (it, at) => html`${at > 0 && ', '}<a href=${link('tasks', { prefix: it.id })}>${it.id}</a> (${reason(it)})`;
+  const more = blockers.length - BLOCKERS_SHOWN;
+  return html`waits for ${blockers.slice(0, BLOCKERS_SHOWN).map(one)}${more > 0 && ` and ${number(more)} more`}`;
+}
+
 function details(task) {
+  if (task.blocked_by) return waitsFor(task.blocked_by);
   if (task.error) return code(`error: ${cut(task.error, 120)}`);
   const field = ['result', 'progress', 'payload'].find((name) => task[name] != null);
   return field && code(`${field}: ${json(task[field], 60)}`);

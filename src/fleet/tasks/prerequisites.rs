@@ -1,0 +1,221 @@
+//! Tasks that wait for other tasks.
+//!
+//! A done task never changes again, so a node needs no quorum to know that a prerequisite is done. The retention keeps
+//! a prerequisite until all tasks that wait for it are done. The voters cannot know of a task that is created while
+//! they are cut off, so a new task also gets a copy of the results that already exist.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::members::gate::FEATURE_LEVEL;
+use folkmoot_core::engine::session::SessionToken;
+use serde_json::{Map, Value as Json};
+
+use super::working::{address, read};
+use super::{Blocker, Task, TaskError, TaskState, Tasks, is_task};
+use crate::deciding::read_decided;
+use crate::handover::wait_until;
+use crate::host::{Host, fields};
+
+/// The number of tasks that one task can wait for. Their results have at most 64 MiB together.
+pub const PREREQUISITES_MAX: usize = 1_000;
+/// A prerequisite that was just created at another node has this long to arrive.
+const ARRIVAL_WAIT: Duration = Duration::from_secs(2);
+/// A new task copies results up to this size, which is that of one large result.
+const COPIED_BYTES_MAX: usize = 64 << 10;
+
+/// What a claim gets from the prerequisites of its task.
+#[derive(Debug, Default)]
+pub(super) struct Inputs {
+    pub results: BTreeMap<String, Json>,
+    /// What their workers had written.
+    pub writes: SessionToken,
+    /// The prerequisites that are not done.
+    pub blockers: Vec<Blocker>,
+}
+
+impl<H: Host> Tasks<H> {
+    /// Checks the prerequisites of the new task `id`, and returns the results that it keeps a copy of.
+    pub(super) async fn admit_prerequisites(&self, id: &str, after: &[String]) -> Result<Map<String, Json>, TaskError> {
+        // A voter of version 0.3 would delete a prerequisite that is still needed.
+        if !self.host.look(|replica| replica.members().is_gate_open(FEATURE_LEVEL)) {
+            return Err(TaskError::Upgrading);
+        }
+        let wanted: BTreeSet<&str> = after.iter().map(String::as_str).collect();
+        if let Some(other) = self.with_index(|index| index.graph().first_behind(id, &wanted)) {
+            return Err(TaskError::Circle { id: id.to_owned(), other });
+        }
+        let deadline = self.host.clock() + ARRIVAL_WAIT;
+        let (mut results, mut bytes) = (Map::new(), 0);
+        for other in wanted {
+            address(other)?;
+            wait_until(&self.host, deadline, || self.prerequisite(other).is_some()).await;
+            let task = self.prerequisite(other).ok_or_else(|| TaskError::NoPrerequisite(other.to_owned()))?;
+            let result = task.result.unwrap_or_default();
+            let size = other.len() + result.to_string().len();
+            if task.state == TaskState::Done && bytes + size <= COPIED_BYTES_MAX {
+                bytes += size;
+                results.insert(task.id, result);
+            }
+        }
+        Ok(results)
+    }
+
+    /// Reads the prerequisites of a task from their documents.
+    pub(super) fn inputs(&self, task: &Task) -> Inputs {
+        let mut inputs = Inputs::default();
+        for id in &task.after {
+            let other = self.prerequisite(id);
+            let state = other.as_ref().map(|other| other.state);
+            let done = other.filter(|other| other.state == TaskState::Done);
+            done.iter().for_each(|done| inputs.writes.merge(&done.ended_clock));
+            match task.earlier_results.get(id).cloned().or(done.map(|done| done.result.unwrap_or_default())) {
+                Some(result) => _ = inputs.results.insert(id.clone(), result),
+                None if self.counts_as_done(state) => {}
+                None => {
+                    let stuck = state.is_none_or(TaskState::is_finished);
+                    inputs.blockers.push(Blocker { id: id.clone(), state, stuck });
+                }
+            }
+        }
+        inputs
+    }
+
+    /// Asks the voters about the prerequisites of a task, because they may have just been completed at another node.
+    pub(super) async fn refresh_prerequisites(&self, id: &str) -> Result<(), TaskError> {
+        for blocker in self.get(id)?.blocked_by {
+            if blocker.state.is_some() {
+                read_decided(&self.host, &address(&blocker.id)?).await?;
+            }
+            if self.prerequisite(&blocker.id).is_none_or(|other| other.state != TaskState::Done) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The prerequisites that a pending task still waits for. Those that need a person come first.
+    pub(super) fn blockers(&self, task: &Task) -> Vec<Blocker> {
+        if task.state != TaskState::Pending || task.after.is_empty() {
+            return Vec::new();
+        }
+        let mut blockers: Vec<_> = self.with_index(|index| task.awaited().filter_map(|id| index.blocker(id)).collect());
+        blockers.retain(|blocker| !self.counts_as_done(blocker.state));
+        blockers.sort_by_key(|blocker| !blocker.stuck);
+        blockers
+    }
+
+    fn counts_as_done(&self, state: Option<TaskState>) -> bool {
+        state.is_some_and(TaskState::is_held) && self.host.planted(Mutant::PrerequisiteNotAwaited)
+    }
+
+    /// A task whose retention has ended has lost its result, and so counts as deleted.
+    fn prerequisite(&self, id: &str) -> Option<Task> {
+        let (fields, stale) = fields(&self.host, &address(id).ok().filter(|_| is_task(id))?)?;
+        Some(read(&self.host, id, &fields, stale)).filter(|task| !task.is_expired())
+    }
+}
+
+/// What a task means for the tasks that wait for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outlook {
+    Done,
+    /// Workers can still complete it.
+    Open,
+    /// It has failed, is cancelled or deleted, or waits for such a task. The tasks of a circle are stuck too.
+    Stuck,
+}
+
+/// Counts the prerequisites that a task waits for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Awaited {
+    pub undone: u32,
+    pub stuck: u32,
+}
+
+impl Awaited {
+    pub fn add(&mut self, outlook: Outlook) {
+        self.undone += u32::from(outlook != Outlook::Done);
+        self.stuck += u32::from(outlook == Outlook::Stuck);
+    }
+
+    pub fn remove(&mut self, outlook: Outlook) {
+        self.undone -= u32::from(outlook != Outlook::Done);
+        self.stuck -= u32::from(outlook == Outlook::Stuck);
+    }
+}
+
+/// The prerequisites of one task. The value is false if the task has a copy of the result, and so does not wait.
+pub(super) type Edges = BTreeMap<Arc<str>, bool>;
+
+/// Links each task that is not done with its prerequisites, in both directions.
+#[derive(Debug, Default)]
+pub(super) struct Graph {
+    prerequisites: BTreeMap<Arc<str>, Edges>,
+    dependents: BTreeMap<Arc<str>, Edges>,
+}
+
+impl Graph {
+    pub fn edges_of(task: &Task) -> Edges {
+        let after = task.after.iter().filter(|_| task.state != TaskState::Done);
+        after.map(|id| (id.as_str().into(), !task.earlier_results.contains_key(id))).collect()
+    }
+
+    pub fn has_edges(&self, id: &str, edges: &Edges) -> bool {
+        self.prerequisites.get(id).map_or(edges.is_empty(), |own| own == edges)
+    }
+
+    /// Returns the old and the new prerequisites.
+    pub fn replace(&mut self, id: &str, edges: Edges) -> Vec<Arc<str>> {
+        let (key, old) = (Arc::<str>::from(id), self.prerequisites.remove(id).unwrap_or_default());
+        for other in old.keys() {
+            if self.dependents.get_mut(other).is_some_and(|all| all.remove(id).is_some() && all.is_empty()) {
+                self.dependents.remove(other);
+            }
+        }
+        for (other, awaits) in &edges {
+            self.dependents.entry(other.clone()).or_default().insert(key.clone(), *awaits);
+        }
+        let touched = old.into_keys().chain(edges.keys().cloned()).collect();
+        if !edges.is_empty() {
+            self.prerequisites.insert(key, edges);
+        }
+        touched
+    }
+
+    pub fn is_needed(&self, id: &str) -> bool {
+        self.dependents.contains_key(id)
+    }
+
+    /// The tasks that `id` waits for, unless they are done.
+    pub fn awaited_by(&self, id: &str) -> impl Iterator<Item = &Arc<str>> {
+        awaited(self.prerequisites.get(id))
+    }
+
+    /// The tasks that wait for `id`, unless it is done.
+    pub fn awaiting(&self, id: &str) -> impl Iterator<Item = &Arc<str>> {
+        awaited(self.dependents.get(id))
+    }
+
+    /// One of the `wanted` tasks that is `id`, or waits for it, perhaps through others.
+    fn first_behind(&self, id: &str, wanted: &BTreeSet<&str>) -> Option<String> {
+        let (mut open, mut seen) = (vec![id], BTreeSet::new());
+        while let Some(id) = open.pop() {
+            if wanted.contains(id) {
+                return Some(id.to_owned());
+            }
+            open.extend(self.awaiting(id).map(|next| &**next).filter(|next| seen.insert(*next)));
+        }
+        None
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.prerequisites.is_empty() && self.dependents.is_empty()
+    }
+}
+
+fn awaited(edges: Option<&Edges>) -> impl Iterator<Item = &Arc<str>> {
+    edges.into_iter().flatten().filter(|(_, awaits)| **awaits).map(|(id, _)| id)
+}
