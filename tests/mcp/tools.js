@@ -84,7 +84,12 @@ async function documents({ call, fails, client, own }) {
 
 async function coordination({ call, fails, own }) {
   const { id } = await call('create_task', { queue: own, payload: 'review' });
+  const later = await call('create_task', { queue: own, payload: 'merge', priority: 9, after: [id] });
   const { task, token } = await call('claim_task', { queue: own, worker: 'ada', wait_seconds: 10 });
+  const listed = async (state) => (await call('list_tasks', { queue: own, state })).tasks;
+  assert.deepEqual(await listed('claimed'), [{ id, queue: own, state: 'claimed', payload: 'review', worker: 'ada' }]);
+  assert.deepEqual((await listed('blocked')).map((it) => [it.id, it.blocked_by]), [[later.id, [`${id} (claimed)`]]]);
+  await fails('retry_task', { id }, /failed or cancelled/);
   assert.deepEqual([task.id, task.payload], [id, 'review']);
   assert.deepEqual(await call('claim_task', { queue: own, worker: 'bob' }), { task: null });
   await fails('report_progress', { id, token: token + 1, progress: 'stolen' }, /token/);
@@ -94,6 +99,7 @@ async function coordination({ call, fails, own }) {
   const again = await call('claim_task', { queue: own, worker: 'bob', wait_seconds: 30 });
   assert.equal(again.task.attempt, 2);
   assert.deepEqual(await call('complete_task', { id, token: again.token, result: 'fine' }), { state: 'done' });
+  assert.deepEqual((await call('claim_task', { queue: own, worker: 'bob' })).task.results, { [id]: 'fine' });
 
   const lock = await call('acquire_lock', { name: own, holder: 'ada' });
   await fails('acquire_lock', { name: own, holder: 'bob' }, /ada/);
@@ -101,8 +107,10 @@ async function coordination({ call, fails, own }) {
   await call('release_lock', { name: own, token: lock.token });
   assert.ok((await call('acquire_lock', { name: own, holder: 'bob' })).token > lock.token);
 
+  const waiting = call('read_messages', { name: own, wait_seconds: 30 });
+  assert.deepEqual((await call('read_messages', { name: own, wait_seconds: 1 })).messages, []);
   await call('send_message', { from: 'ada', to: own, body: 'hello' });
-  const inbox = await call('read_messages', { name: own });
+  const inbox = await waiting;
   assert.deepEqual(
     inbox.messages.map(({ from, body }) => [from, body]),
     [['ada', 'hello']],

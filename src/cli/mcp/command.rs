@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use folkmoot_node::SessionToken;
@@ -10,6 +11,7 @@ use folkmoot_server::mcp::{Call, MEMORY_DEFAULT, Server};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
+use folkmoot_terminal::signals::Relay;
 use rmcp::ServiceExt;
 use rmcp::service::ServerInitializeError;
 use tokio::sync::watch;
@@ -18,6 +20,9 @@ use super::gateway::OverHttp;
 use super::stdio::Stdio;
 use super::{launch, transfer};
 use crate::input;
+
+/// The time for giving back the leases of an agent. An MCP client kills its server a few seconds after it has left.
+const GIVE_BACK_TIME: Duration = Duration::from_secs(3);
 
 /// Give AI agents a shared memory, tasks, locks and messages.
 ///
@@ -64,7 +69,7 @@ pub async fn mcp(McpArgs { memory, api, command }: McpArgs, output: Output) -> R
     let (on_close, closed) = watch::channel(false);
     let connect = async || OverHttp::connect(api.clone(), closed.clone(), output).await.map(Arc::new);
     match command {
-        None => serve(Server::new(connect().await?, &memory), on_close, output).await,
+        None => serve(Server::new(connect().await?, &memory).connected(), on_close, output).await,
         Some(McpCommand::Import { file }) => {
             let graph = transfer::read(&file)?;
             transfer::import(&Call::new(connect().await?, &memory, SessionToken::default()), graph, output).await
@@ -80,14 +85,26 @@ pub async fn mcp(McpArgs { memory, api, command }: McpArgs, output: Output) -> R
     }
 }
 
-/// Serves until the client closes stdin.
+/// Serves until the client closes stdin, or until a signal comes. Then gives back the agent's tasks and locks.
 async fn serve(server: Server, on_close: watch::Sender<bool>, output: Output) -> Result<(), Error> {
     if std::io::stdin().is_terminal() {
         output.say("waiting for an MCP client on stdin. Press Ctrl-C to stop. See `folkmoot mcp --help`");
     }
-    match server.serve(Stdio::open(on_close, output)).await {
-        Ok(running) => running.waiting().await.map(drop).map_err(|error| Error::Failed(error.to_string())),
-        Err(ServerInitializeError::ConnectionClosed(_)) => Ok(()),
-        Err(error) => Err(Error::Failed(format!("the client did not begin an MCP conversation: {error}"))),
+    let (mut signals, stdio) = (Relay::listen()?, Stdio::open(on_close.clone(), output));
+    let serving = async {
+        match server.clone().serve(stdio).await {
+            Ok(running) => running.waiting().await.map(drop).map_err(|error| Error::Failed(error.to_string())),
+            Err(ServerInitializeError::ConnectionClosed(_)) => Ok(()),
+            Err(error) => Err(Error::Failed(format!("the client did not begin an MCP conversation: {error}"))),
+        }
+    };
+    let outcome = tokio::select! {
+        outcome = serving => outcome,
+        _ = signals.end() => Ok(()),
+    };
+    on_close.send_replace(true);
+    if tokio::time::timeout(GIVE_BACK_TIME, server.disconnect()).await.is_err() {
+        output.say("cannot give back the agent's tasks and locks: they become free when their leases end");
     }
+    outcome
 }

@@ -75,7 +75,8 @@ impl OverHttp {
         };
         // Cancel a waiting request when the client leaves. Other requests may finish, but this one would take a lock or
         // a task for a whole lease, and nobody would know the token.
-        let waits = body.as_ref().and_then(|body| body["wait_ms"].as_u64()).is_some_and(|wait_ms| wait_ms > 0);
+        let waits = body.as_ref().and_then(|body| body["wait_ms"].as_u64()).is_some_and(|wait_ms| wait_ms > 0)
+            || path.contains("message_wait_ms=");
         let mut closed = self.closed.clone();
         tokio::select! {
             outcome = self.with_node(send) => outcome,
@@ -95,7 +96,7 @@ impl OverHttp {
 /// True if the request passes the agent's writes to the next holder of a lock or task.
 fn ends_lease(Request { method, path, .. }: &Request) -> bool {
     match path.strip_prefix("/v1/tasks/") {
-        Some(rest) => rest.ends_with("/complete") || rest.ends_with("/fail"),
+        Some(rest) => *method == Method::DELETE || rest.ends_with("/complete") || rest.ends_with("/fail"),
         None => *method == Method::DELETE && path.starts_with("/v1/locks/"),
     }
 }

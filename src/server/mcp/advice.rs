@@ -16,6 +16,8 @@ pub(super) fn for_agent(mut failure: Failure) -> Failure {
         instead("check the name. find_documents lists what exists, and read_history shows deleted versions")
     } else if failure.is("frozen") {
         instead("resolve_conflict resolves it")
+    } else if said.contains("`folkmoot task create --after`") {
+        instead("create_task takes `after`")
     } else {
         said.replace(HELD_ADVICE, "to wait for it, set `wait_seconds`").replace(RESYNC, WATCH_AGAIN)
     };

@@ -16,6 +16,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::leases::Leases;
+
 /// Sends requests to the HTTP API, with the permissions of the MCP client.
 pub trait Gateway: Debug + Send + Sync {
     /// Sends a request, and reads its whole answer.
@@ -104,6 +106,8 @@ pub struct Call {
     /// The clock that the MCP client sent.
     clock: SessionToken,
     state: Arc<Mutex<CallState>>,
+    /// The leases of the agent, if it has a connection.
+    pub(super) leases: Option<Leases>,
 }
 
 /// The clock of all answers so far, and the first warning.
@@ -117,7 +121,12 @@ impl Call {
     /// Prepares a call through this gateway.
     pub fn new(gateway: Arc<dyn Gateway>, memory: &str, clock: SessionToken) -> Self {
         let state = Arc::new(Mutex::new(CallState { clock: clock.clone(), warning: None }));
-        Self { gateway, memory: memory.to_owned(), clock, state }
+        Self { gateway, memory: memory.to_owned(), clock, state, leases: None }
+    }
+
+    /// Another call of the same client, for work in the background.
+    pub(super) fn apart(&self) -> Self {
+        Self::new(self.gateway.clone(), &self.memory, SessionToken::default())
     }
 
     /// A reason to doubt the result, for example a node that lacks the data of its cluster.

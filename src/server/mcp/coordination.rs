@@ -1,20 +1,27 @@
 //! The tools for tasks, locks and messages.
 
+use std::time::Duration;
+
 use axum::http::Method;
-use folkmoot_contract::{InboxItem, InboxPage, LockGrant, QueueClaim, Sent, TaskPushed, TaskRenewed};
+use folkmoot_contract::{InboxItem, InboxPage, LockGrant, QueueClaim, Sent, TaskPushed, TaskRenewed, Tasks};
 use folkmoot_fleet::leases::WRITES_MAY_BE_MISSING;
-use folkmoot_fleet::tasks::{Task, TaskState};
+use folkmoot_fleet::tasks::{Blocker, Task, TaskState};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::call::{Call, Failure, segment};
-use super::tool::{PAGE_LEN_DEFAULT, ToolResult, check_writable, wait_ms};
+use super::leases::Held;
+use super::tool::{
+    EXCERPT_BYTES_MAX, PAGE_LEN_DEFAULT, RESULT_BYTES_MAX, ToolResult, check_writable, page_len, wait_ms,
+};
 use crate::http::permission::document_of_lock;
 
-/// An agent can renew a lease only between two steps of its work, and a step can take minutes.
-const LEASE_SECONDS_DEFAULT: u64 = 300;
+/// Without a connection, an agent can renew a lease only between two steps of its work, and a step can take minutes.
+const LEASE_SECONDS: u64 = 300;
+/// The lease that the server renews. It matters only if the server is killed or cut off.
+const KEPT_LEASE_SECONDS: u64 = 60;
 
 /// Adds a task to a queue, for one agent to claim.
 #[derive(Deserialize, JsonSchema)]
@@ -25,22 +32,78 @@ pub(super) struct CreateTask {
     payload: Value,
     /// Higher comes first
     priority: Option<i64>,
+    /// The ids of tasks that must be done first
+    after: Option<Vec<String>>,
 }
 
-pub(super) async fn create_task(call: Call, CreateTask { queue, payload, priority }: CreateTask) -> ToolResult {
-    let task = json!({ "payload": payload, "priority": priority.unwrap_or(0) });
+pub(super) async fn create_task(call: Call, CreateTask { queue, payload, priority, after }: CreateTask) -> ToolResult {
+    let mut task = json!({ "payload": payload, "priority": priority.unwrap_or(0) });
+    // A node of version 0.3 refuses the field.
+    if let Some(after) = after.filter(|after| !after.is_empty()) {
+        task["after"] = json!(after);
+    }
     let pushed: TaskPushed = call.post(&format!("/v1/queues/{}", segment(&queue)?), task).await?;
     Ok(json!({ "id": pushed.id }).into())
 }
 
-/// Takes the next task of a queue, or returns null. No other agent gets it during your lease. Keep the token.
+/// Lists tasks, with their workers, their results, and the tasks that block them.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ListTasks {
+    queue: Option<String>,
+    /// pending (includes blocked), blocked, claimed, running, done, failed or cancelled
+    state: Option<String>,
+    /// The `next` of the last page
+    after: Option<String>,
+    limit: Option<usize>,
+}
+
+pub(super) async fn list_tasks(call: Call, ListTasks { queue, state, after, limit }: ListTasks) -> ToolResult {
+    let parameters = json!({ "queue": queue, "state": state, "after": after, "limit": page_len(limit) });
+    let page: Tasks = call.get("/v1/tasks", parameters).await?;
+    if page.items.iter().any(|task| !task.stale.is_empty()) {
+        call.warn("this node reaches no quorum, so the states may be out of date".to_owned());
+    }
+    Ok(json!({ "tasks": Vec::from_iter(page.items.into_iter().map(listed)), "next": page.next }).into())
+}
+
+/// Leaves out what a task does not have, and shortens large values.
+fn listed(task: Task) -> Value {
+    let mut listed = json!({ "id": task.id, "queue": task.queue, "state": task.state });
+    let blockers = task.blocked_by.iter().take(PAGE_LEN_DEFAULT).map(Blocker::to_string);
+    let more = task.blocked_by.len().checked_sub(PAGE_LEN_DEFAULT).filter(|more| *more > 0);
+    let blockers = Vec::from_iter(blockers.chain(more.map(|more| format!("and {more} more"))));
+    for (name, value) in [
+        ("payload", Some(task.payload)),
+        ("worker", task.worker.map(Value::from)),
+        ("progress", task.progress.filter(|_| task.state.is_held())),
+        ("result", task.result),
+        ("error", task.error.map(Value::from)),
+    ] {
+        let Some(value) = value.filter(|value| !value.is_null()) else { continue };
+        let text = value.to_string();
+        listed[name] = match text.len() > EXCERPT_BYTES_MAX {
+            true => {
+                format!("{}… (read_document has the rest)", &text[..text.floor_char_boundary(EXCERPT_BYTES_MAX)]).into()
+            }
+            false => value,
+        };
+    }
+    if !blockers.is_empty() {
+        listed["blocked_by"] = json!(blockers);
+    }
+    listed
+}
+
+/// Takes the next task of a queue, or returns null. You get the results of the tasks that it has waited for. No other
+/// agent gets it during your lease. Keep the token.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ClaimTask {
     queue: String,
     /// Your name
     worker: String,
-    /// Default 300
+    /// Rarely needed
     lease_seconds: Option<u64>,
     /// 0 to 30
     wait_seconds: Option<u64>,
@@ -48,7 +111,8 @@ pub(super) struct ClaimTask {
 
 pub(super) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
     let ClaimTask { queue, worker, lease_seconds, wait_seconds } = claim;
-    let request = json!({ "worker": worker, "lease_ms": lease_ms(lease_seconds), "wait_ms": wait_ms(wait_seconds)? });
+    let (lease_ms, wait_ms) = (lease_ms(&call, lease_seconds), wait_ms(wait_seconds)?);
+    let request = json!({ "worker": worker, "lease_ms": lease_ms, "wait_ms": wait_ms });
     let answer = match call.post(&format!("/v1/queues/{}/claim", segment(&queue)?), request).await? {
         nothing @ QueueClaim::Nothing { .. } => json!(nothing),
         QueueClaim::Claimed(claim) => {
@@ -56,9 +120,15 @@ pub(super) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
                 call.warn(WRITES_MAY_BE_MISSING.to_owned());
             }
             let Task { id, payload, attempt, progress, error, .. } = claim.task;
-            let task =
+            let mut task =
                 json!({ "id": id, "payload": payload, "attempt": attempt, "progress": progress, "error": error });
-            json!({ "task": task, "token": claim.token, "expires_in_ms": claim.expires_in_ms })
+            if json!(claim.results).to_string().len() > RESULT_BYTES_MAX / 2 {
+                task["after"] = json!(Vec::from_iter(claim.results.keys()));
+                task["results"] = "too large to show: read_document has each, as tasks/ID".into();
+            } else if !claim.results.is_empty() {
+                task["results"] = json!(claim.results);
+            }
+            keep(&call, Held::Task(id), claim.token, claim.expires_in_ms, json!({ "task": task, "token": claim.token }))
         }
     };
     Ok(answer.into())
@@ -78,11 +148,12 @@ pub(super) async fn report_progress(call: Call, ReportProgress { id, token, prog
     let (path, token) = (format!("/v1/tasks/{}", segment(&id)?), json!({ "token": token }));
     // Renew first, so that an agent that has lost its task reports nothing.
     let renewed: TaskRenewed = call.send(Method::PUT, &format!("{path}/claim"), token.clone()).await?;
+    let answer = keep(&call, Held::Task(id), renewed.token, renewed.expires_in_ms, json!({ "cancel": renewed.cancel }));
     if !renewed.cancel && call.get::<Task>(&path, Value::Null).await?.state == TaskState::Claimed {
         call.post::<IgnoredAny>(&format!("{path}/start"), token).await?;
     }
     call.post::<IgnoredAny>(&format!("{path}/progress"), json!({ "progress": progress })).await?;
-    Ok(json!({ "expires_in_ms": renewed.expires_in_ms, "cancel": renewed.cancel }).into())
+    Ok(answer.into())
 }
 
 /// Ends your task with a result, or with an error. After an error, it may be tried again.
@@ -103,9 +174,22 @@ pub(super) async fn complete_task(call: Call, CompleteTask { id, token, result, 
         _ => return Err(Failure::new("give either `result` or `error`; nothing was changed")),
     };
     let task: Task = call.post(&format!("/v1/tasks/{}/{verb}", segment(&id)?), report).await?;
+    forget(&call, Held::Task(id), token);
     // No worker gets such a task again, and a voter cancels it shortly.
     let state = if task.cancel && task.state == TaskState::Pending { TaskState::Cancelled } else { task.state };
     Ok(json!({ "state": state }).into())
+}
+
+/// Puts a failed or cancelled task back into its queue. The tasks that wait for it then go on.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RetryTask {
+    id: String,
+}
+
+pub(super) async fn retry_task(call: Call, RetryTask { id }: RetryTask) -> ToolResult {
+    let task: Task = call.exchange(Method::POST, format!("/v1/tasks/{}/retry", segment(&id)?), None).await?.parse()?;
+    Ok(json!({ "state": task.state }).into())
 }
 
 /// Takes a lock that only one agent can hold, until its lease ends. Keep the token.
@@ -115,7 +199,7 @@ pub(super) struct AcquireLock {
     name: String,
     /// Your name
     holder: String,
-    /// Default 300
+    /// Rarely needed
     lease_seconds: Option<u64>,
     /// 0 to 30
     wait_seconds: Option<u64>,
@@ -125,7 +209,7 @@ pub(super) struct AcquireLock {
 
 pub(super) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult {
     let AcquireLock { name, holder, lease_seconds, wait_seconds, token } = acquire;
-    let (lease_ms, wait_ms) = (lease_ms(lease_seconds), wait_ms(wait_seconds)?);
+    let (lease_ms, wait_ms) = (lease_ms(&call, lease_seconds), wait_ms(wait_seconds)?);
     let (method, request) = match token {
         Some(token) => (Method::PUT, json!({ "token": token })),
         None => (Method::POST, json!({ "holder": holder, "lease_ms": lease_ms, "wait_ms": wait_ms })),
@@ -134,7 +218,7 @@ pub(super) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult
     if grant.writes_may_be_missing {
         call.warn(WRITES_MAY_BE_MISSING.to_owned());
     }
-    Ok(json!({ "token": grant.token, "expires_in_ms": grant.expires_in_ms }).into())
+    Ok(keep(&call, Held::Lock(name), grant.token, grant.expires_in_ms, json!({ "token": grant.token })).into())
 }
 
 /// Frees a lock that you hold.
@@ -147,6 +231,7 @@ pub(super) struct ReleaseLock {
 
 pub(super) async fn release_lock(call: Call, ReleaseLock { name, token }: ReleaseLock) -> ToolResult {
     call.send::<IgnoredAny>(Method::DELETE, &lock_path(&name)?, json!({ "token": token })).await?;
+    forget(&call, Held::Lock(name), token);
     Ok(json!({ "released": true }).into())
 }
 
@@ -170,7 +255,7 @@ pub(super) async fn send_message(call: Call, SendMessage { from, to, body }: Sen
     Ok(json!({ "id": sent.id }).into())
 }
 
-/// Reads your messages. They come again until you acknowledge them.
+/// Reads your messages, or waits for one. They come again until you acknowledge them.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ReadMessages {
@@ -179,14 +264,19 @@ pub(super) struct ReadMessages {
     groups: Option<Vec<String>>,
     /// The `next` of the messages that you have handled
     acknowledge: Option<String>,
+    /// 0 to 30
+    wait_seconds: Option<u64>,
 }
 
-pub(super) async fn read_messages(call: Call, ReadMessages { name, groups, acknowledge }: ReadMessages) -> ToolResult {
+pub(super) async fn read_messages(call: Call, read: ReadMessages) -> ToolResult {
+    let ReadMessages { name, groups, acknowledge, wait_seconds } = read;
+    let wait_ms = Some(wait_ms(wait_seconds)?).filter(|wait_ms| *wait_ms > 0);
     let path = format!("/v1/inboxes/{}", segment(&name)?);
     if let Some(position) = acknowledge {
         call.post::<IgnoredAny>(&format!("{path}/acknowledge"), json!({ "position": position })).await?;
     }
-    let parameters = json!({ "groups": groups.map(|groups| groups.join(",")), "limit": PAGE_LEN_DEFAULT });
+    let groups = groups.map(|groups| groups.join(","));
+    let parameters = json!({ "groups": groups, "limit": PAGE_LEN_DEFAULT, "message_wait_ms": wait_ms });
     let page: InboxPage = call.get(&path, parameters).await?;
     let shown = |item| match item {
         InboxItem::Message(it) => {
@@ -211,6 +301,20 @@ fn lock_path(name: &str) -> ToolResult<String> {
     Ok(format!("/v1/locks/{}", segment(name)?))
 }
 
-fn lease_ms(seconds: Option<u64>) -> u64 {
-    seconds.unwrap_or(LEASE_SECONDS_DEFAULT).saturating_mul(1_000)
+fn lease_ms(call: &Call, seconds: Option<u64>) -> u64 {
+    seconds.unwrap_or(if call.leases.is_some() { KEPT_LEASE_SECONDS } else { LEASE_SECONDS }).saturating_mul(1_000)
+}
+
+/// Has the lease renewed if the agent has a connection. Adds to `answer` how long the agent can rely on it.
+fn keep(call: &Call, held: Held, token: u64, expires_in_ms: u64, mut answer: Value) -> Value {
+    let lease = Duration::from_millis(expires_in_ms);
+    let lasts = call.leases.as_ref().map_or(lease, |leases| leases.keep(call, held, token, lease));
+    answer["expires_in_ms"] = json!(lasts.as_millis() as u64);
+    answer
+}
+
+fn forget(call: &Call, held: Held, token: u64) {
+    if let Some(leases) = &call.leases {
+        leases.forget(held, token);
+    }
 }

@@ -5,7 +5,8 @@
 //! to the operations in this process. `folkmoot mcp` serves stdio, and sends the requests to a node.
 //!
 //! `server` speaks the protocol, and `tool` lists the tools. `memory` has the tools of the knowledge graph, `graph`
-//! reads and changes the graph, `search` ranks it, and `layout` maps it to documents. Start reading in `tool`.
+//! reads and changes the graph, `search` ranks it, and `layout` maps it to documents. `leases` keeps the tasks and locks
+//! of a connected agent. Start reading in `tool`.
 
 mod advice;
 mod call;
@@ -16,6 +17,7 @@ mod endpoint;
 mod graph;
 mod knowledge;
 mod layout;
+mod leases;
 mod memory;
 mod search;
 mod server;

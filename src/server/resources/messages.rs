@@ -1,18 +1,19 @@
 //! `/v1/messages` and `/v1/inboxes`: messages between workers and agents.
 
-use folkmoot_contract::{Acknowledgement, InboxPage, NewMessage, Role};
+use folkmoot_contract::{Acknowledgement, InboxPage, NewMessage, Role, WAIT_MS_MAX};
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::messages::{GROUPS_MAX, Inbox, MessageError, OutgoingMessage, Page, Position, Recipient};
 use folkmoot_fleet::name::NAME_MAX;
 use folkmoot_fleet::tasks;
-use folkmoot_node::{Messages, Node, Receipt, Sent, WatchError};
+use folkmoot_node::{InboxEvent, Messages, Node, Receipt, Sent, WatchError};
+use futures::StreamExt;
 
 use super::docs::DURABILITY;
 use crate::http::caller::Caller;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
-use crate::http::query::{LIMIT, Parameter};
+use crate::http::query::{LIMIT, Parameter, Takes};
 use crate::http::wire::inbox_item;
 
 /// A token needs `messages/TO` to send, and `inboxes/NAME` to receive.
@@ -31,6 +32,11 @@ static GROUPS: Parameter = Parameter::text(
     GROUPS_MAX * (NAME_MAX + 1),
     "Also read the messages to these groups. Separate their names with commas.",
 );
+static MESSAGE_WAIT_MS: Parameter = Parameter {
+    name: "message_wait_ms",
+    takes: Takes::Integer { min: 0, max: WAIT_MS_MAX },
+    description: "If the inbox is empty, wait this long for a message, in milliseconds (default 0).",
+};
 static TASK: Parameter = Parameter::text("task", ID_BYTES_MAX, "Read the messages among the agents of this task.");
 
 pub(crate) fn operations(api: &mut Operations) {
@@ -57,7 +63,7 @@ pub(crate) fn operations(api: &mut Operations) {
             "Lists the messages that a receiver has not acknowledged: its own, those to its groups, and those to all. \
              A page has at most 256 items.",
         )
-        .takes(&[&GROUPS, &TASK, &SINCE, &LIMIT])
+        .takes(&[&GROUPS, &TASK, &SINCE, &LIMIT, &MESSAGE_WAIT_MS])
         .problems(&[Kind::BadMessage]);
     api.on("POST /v1/inboxes/{name}/acknowledge", "acknowledgeMessages", acknowledge)
         .needs(Role::Write, Subject::Handler)
@@ -89,7 +95,18 @@ async fn read(req: ApiRequest) -> HandlerResult<InboxPage> {
     let (groups, task) = (groups.map(str::to_owned).collect(), req.params.text(&TASK).map(str::to_owned));
     let inbox = Inbox { name: req.name().to_owned(), groups, task };
     check_receiver(&req.caller, &inbox)?;
-    let page = for_caller(&req.node, &req.caller).read(&inbox, &since(&req)?, req.params.limit()).await?;
+    let (messages, since) = (for_caller(&req.node, &req.caller), since(&req)?);
+    if let Some(wait_ms @ 1..) = req.params.integer(&MESSAGE_WAIT_MS) {
+        let wait = req.wait(wait_ms).await?;
+        let events = messages.subscribe(inbox.clone(), since.clone())?;
+        let mut deliveries = events.filter(|event| std::future::ready(matches!(event, InboxEvent::Delivery(..))));
+        tokio::select! {
+            _ = tokio::time::timeout(wait, deliveries.next()) => {}
+            () = req.node.stopping() => {}
+        }
+        req.caller.check_current(&req.node)?;
+    }
+    let page = messages.read(&inbox, &since, req.params.limit()).await?;
     check_position_fits(&page)?;
     Ok(shown(&page))
 }

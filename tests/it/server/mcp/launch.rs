@@ -44,13 +44,13 @@ impl Drop for User {
     }
 }
 
-struct Agent {
-    child: Child,
+pub struct Agent {
+    pub child: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
 impl Agent {
-    async fn start(variable: &str, value: &str) -> Self {
+    pub async fn start(variable: &str, value: &str) -> Self {
         Self::start_with(program().into(), variable, value).await
     }
 
@@ -70,7 +70,7 @@ impl Agent {
         self.child.stdin.as_mut().unwrap().write_all(format!("{message}\n").as_bytes()).await.unwrap();
     }
 
-    async fn ask(&mut self, request: impl Display) -> Value {
+    pub async fn ask(&mut self, request: impl Display) -> Value {
         self.send(request).await;
         self.answer().await
     }

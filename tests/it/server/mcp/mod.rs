@@ -4,6 +4,7 @@ mod access;
 pub mod agent;
 mod coordination;
 mod launch;
+mod leases;
 mod memory;
 mod observations;
 mod sdk;

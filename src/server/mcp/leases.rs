@@ -1,0 +1,235 @@
+//! The tasks and locks of a connected agent. A step of an agent can take minutes, and an agent can end at any moment.
+//! So the server renews the leases, and gives them back when the connection ends.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::Method;
+use folkmoot_contract::base::keeper::{LeaseKeeper, Lost, NotRenewed, Renewer, either};
+use folkmoot_contract::base::lock::{Grant, LockError};
+use folkmoot_contract::boot_clock::{boot_time, sleep_until};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use tokio::task::AbortHandle;
+use tokio::time::timeout;
+
+use super::call::{Call, Failure, segment};
+
+/// A lease is renewed for this long after the agent last asked for it. An agent may stay connected for days after it
+/// has forgotten a lock.
+const RENEWED_FOR: Duration = Duration::from_secs(3_600);
+/// Each lease causes a request to the voters three times a minute.
+const LEASES_MAX: usize = 1_000;
+/// An attempt gets a fifth of the lease, but at least this long, so that a node that hangs leaves time for another.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Held {
+    Task(String),
+    Lock(String),
+}
+
+impl Held {
+    fn path(&self) -> Result<String, Failure> {
+        Ok(match self {
+            Self::Task(id) => format!("/v1/tasks/{}/claim", segment(id)?),
+            Self::Lock(name) => format!("/v1/locks/{}", segment(name)?),
+        })
+    }
+
+    fn lost(&self, cause: &str) -> String {
+        match self {
+            Self::Task(id) => format!(
+                "you have lost the task `{id}`, and another agent may have it: {cause}. Stop working on it, unless \
+                 report_progress still succeeds"
+            ),
+            Self::Lock(name) => format!(
+                "you have lost the lock `{name}`, and another agent may have it: {cause}. Stop using what it protects, \
+                 or call acquire_lock again"
+            ),
+        }
+    }
+}
+
+/// The leases of one agent. Its clones share them.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Leases(Arc<Mutex<BTreeMap<(Held, u64), Kept>>>);
+
+#[derive(Debug)]
+struct Kept {
+    keeper: AbortHandle,
+    /// The boot time at which the agent must stop, unless the lease is renewed.
+    stop_at: Duration,
+    /// Why the lease is lost.
+    loss: Option<String>,
+    is_cancelled: bool,
+}
+
+impl Leases {
+    /// Renews a lease that the agent has just got or renewed. Returns how long it lasts if the renewals succeed.
+    pub fn keep(&self, call: &Call, held: Held, token: u64, length: Duration) -> Duration {
+        self.keep_for(RENEWED_FOR, call, (held, token), length)
+    }
+
+    fn keep_for(&self, limit: Duration, call: &Call, key: (Held, u64), length: Duration) -> Duration {
+        let mut all = self.0.lock();
+        if let Some(old) = all.remove(&key) {
+            old.keeper.abort();
+        }
+        if all.len() >= LEASES_MAX {
+            call.warn(format!("you hold {LEASES_MAX} tasks and locks, so nobody renews this lease for you"));
+            return length;
+        }
+        let renewals = Renewals { leases: self.clone(), call: call.apart(), key: key.clone(), length };
+        let stop_at = boot_time() + length;
+        let keeper = tokio::spawn(renewals.run(stop_at, boot_time() + limit)).abort_handle();
+        all.insert(key, Kept { keeper, stop_at, loss: None, is_cancelled: false });
+        limit.max(length)
+    }
+
+    /// Call this when the agent has ended a lease itself.
+    pub fn forget(&self, held: Held, token: u64) {
+        if let Some(kept) = self.0.lock().remove(&(held, token)) {
+            kept.keeper.abort();
+        }
+    }
+
+    /// What the agent must learn with its next result. A loss is reported once.
+    pub fn take_warnings(&self) -> Vec<String> {
+        let (mut warnings, now) = (Vec::new(), boot_time());
+        self.0.lock().retain(|(held, _), kept| {
+            // After a sleep of the host, the agent can be faster than the keeper.
+            let loss = kept.loss.as_deref().or((now >= kept.stop_at).then_some("its lease could not be renewed"));
+            match (loss, held) {
+                (Some(cause), _) => {
+                    warnings.push(held.lost(cause));
+                    kept.keeper.abort();
+                }
+                (None, Held::Task(id)) if kept.is_cancelled => warnings.push(format!(
+                    "somebody has cancelled the task `{id}`: stop, and call complete_task with an error"
+                )),
+                _ => {}
+            }
+            loss.is_none()
+        });
+        warnings
+    }
+
+    /// Gives the tasks back, and releases the locks. Where that fails, the lease runs out.
+    pub async fn give_back(&self, call: &Call) {
+        let all = std::mem::take(&mut *self.0.lock());
+        let give_back = |((held, token), kept): ((Held, u64), Kept)| async move {
+            kept.keeper.abort();
+            call.send::<IgnoredAny>(Method::DELETE, &held.path()?, json!({ "token": token })).await
+        };
+        join_all(all.into_iter().map(give_back)).await;
+    }
+}
+
+struct Renewals {
+    leases: Leases,
+    call: Call,
+    key: (Held, u64),
+    length: Duration,
+}
+
+impl Renewals {
+    async fn run(self, expires: Duration, limit: Duration) {
+        let mut keeper = LeaseKeeper::of(&self, &Grant::new("", "", self.key.1, expires), self.length);
+        let loss = loop {
+            match either(keeper.renewed(), sleep_until(limit)).await {
+                Ok(Ok(())) => self.change(|kept| kept.stop_at = keeper.ends_at()),
+                Ok(Err(Lost::Taken(_))) => break "its lease has ended".to_owned(),
+                Ok(Err(lost)) => break lost.to_string(),
+                Err(()) => {
+                    sleep_until(keeper.stop_at()).await;
+                    break "its lease is renewed for only an hour after you last asked for it".to_owned();
+                }
+            }
+        };
+        self.change(|kept| kept.loss = Some(loss));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Kept)) {
+        if let Some(kept) = self.leases.0.lock().get_mut(&self.key) {
+            change(kept);
+        }
+    }
+}
+
+impl Renewer for &Renewals {
+    type Time = Duration;
+
+    fn time(&self) -> Duration {
+        boot_time()
+    }
+
+    fn wait_until(&self, at: Duration) -> impl Future<Output = ()> + Send {
+        sleep_until(at)
+    }
+
+    async fn renew(&self, _name: &str, token: u64) -> Result<Duration, NotRenewed> {
+        #[derive(Deserialize)]
+        struct Renewed {
+            #[serde(default)]
+            cancel: bool,
+        }
+        let asked = boot_time();
+        let renewal = async { self.call.send(Method::PUT, &self.key.0.path()?, json!({ "token": token })).await };
+        let answer = timeout(ATTEMPT_TIME_MIN.max(self.length / 5), renewal).await;
+        match answer.unwrap_or_else(|_| Err(Failure::new("the node does not answer"))) {
+            Ok(Renewed { cancel }) => {
+                self.change(|kept| kept.is_cancelled = cancel);
+                Ok(asked + self.length)
+            }
+            Err(failure) if failure.is("not-holder") || failure.is("not-found") => {
+                Err(NotRenewed::Refused(LockError::Invalid(failure.message)))
+            }
+            Err(failure) => Err(NotRenewed::Failed(LockError::Invalid(failure.message))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use folkmoot_node::SessionToken;
+    use futures::future::BoxFuture;
+
+    use super::super::call::{Events, Gateway, Reply, Request};
+    use super::*;
+
+    /// Grants every request.
+    #[derive(Debug)]
+    struct Granting;
+
+    impl Gateway for Granting {
+        fn send(&self, _: Request) -> BoxFuture<'_, Result<Reply, Failure>> {
+            Box::pin(async {
+                Ok(Reply { body: "{}".into(), etag: None, clock: SessionToken::default(), warning: None })
+            })
+        }
+
+        fn watch(&self, _: String, _: Option<String>) -> BoxFuture<'_, Result<Events, Failure>> {
+            Box::pin(std::future::pending())
+        }
+    }
+
+    #[tokio::test]
+    async fn renewals_end_at_their_limit_and_the_agent_is_told_once() {
+        let (leases, call) = (Leases::default(), Call::new(Arc::new(Granting), "memory", SessionToken::default()));
+        leases.keep_for(Duration::ZERO, &call, (Held::Lock("l".into()), 1), Duration::from_millis(100));
+        while leases.0.lock().values().all(|kept| kept.loss.is_none()) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let warnings = leases.take_warnings();
+        assert!(
+            matches!(&warnings[..], [only] if only.contains("lock `l`") && only.contains("an hour")),
+            "{warnings:?}"
+        );
+        assert!(leases.take_warnings().is_empty());
+    }
+}
