@@ -18,7 +18,8 @@
 //! | `compare` | compares two texts and returns a verdict |
 //! | [`index`] | stores items, and selects the pairs to compare |
 //!
-//! `ranking` serves searches: a [`Query`] ranks texts by their [`Words`].
+//! `ranking` serves searches: a [`Query`] ranks texts by their [`Words`]. `words` finds the words of a text, and
+//! `endings` relates their forms. Neither takes part in a comparison.
 //!
 //! [`statement`] reads items and observations from documents, and [`conflicts`] knows which of them are superseded. A
 //! node and its upkeep both follow the documents with these, and take turns with other members by a [`schedule`].
@@ -30,6 +31,7 @@ mod align;
 mod compare;
 pub mod conflicts;
 mod contradiction;
+mod endings;
 mod grammar;
 pub(crate) mod index;
 pub mod item;
@@ -39,6 +41,7 @@ mod ranking;
 pub mod schedule;
 pub mod statement;
 mod text;
+mod words;
 
 pub use compare::{Class, Options, Verdict, Why, compare};
 pub use grammar::split_number;

@@ -6,43 +6,61 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::conflict::knowledge::Statement;
-use unicode_normalization::UnicodeNormalization;
-use unicode_normalization::char::is_combining_mark;
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::lexicon::{lexicon, stem};
+use super::endings::{forms, is_english, likeness};
+use super::lexicon::lexicon;
+use super::words::each_word;
 
 /// How much a repeated word counts, and how much a long text is penalized. These are the defaults of Anserini.
 const K1: f64 = 0.9;
 const B: f64 = 0.4;
 /// The weight of a word such as `the`, if the query has other words.
 const STOP_WEIGHT: f64 = 0.1;
-/// `gate` also finds `gateway`, with this weight. A shorter word finds only itself.
-const PREFIX_WEIGHT: f64 = 0.5;
-const PREFIX_BYTES_MIN: usize = 4;
+/// The weight of `.NET` in a search for `net`.
+const BARE_WEIGHT: f32 = 0.2;
+/// The forms of a word sort next to it. A search looks at this many words on each side.
+const NEIGHBOURS_MAX: usize = 8;
 /// A query counts only this many different words.
 const QUERY_WORDS_MAX: usize = 128;
-
-/// A stem, filled up with zeros. A longer stem ends with a hash.
-type Key = [u8; 14];
 
 /// The words of a text, ready to be searched.
 #[derive(Clone, Debug, Default)]
 pub struct Words {
-    /// Sorted by key.
-    counts: Box<[(Key, u16)]>,
+    /// The different forms of all words, one after the other. One string needs far less memory than one for each form.
+    forms: Box<str>,
+    /// Sorted by their forms.
+    entries: Box<[Entry]>,
     len: usize,
+    is_english: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    /// The place of the form in [`Words::forms`].
+    start: u32,
+    end: u32,
+    /// The sum of the weights with which the form occurs.
+    count: f32,
 }
 
 impl Words {
     /// Reads a text.
     pub fn of(text: &str) -> Self {
-        let (mut counts, mut len) = (BTreeMap::<Key, u16>::new(), 0);
+        let (mut counts, mut words) = (BTreeMap::<String, f32>::new(), Self::default());
         each_word(text, |word| {
-            let count = counts.entry(key(word)).or_default();
-            (*count, len) = (count.saturating_add(1), len + 1);
+            let bare = word.strip_prefix('.').map(|bare| (bare.to_owned(), BARE_WEIGHT));
+            forms(word).into_iter().chain(bare).for_each(|(form, weight)| *counts.entry(form).or_default() += weight);
+            words.len += 1;
+            words.is_english |= is_english(word);
         });
-        Self { counts: counts.into_iter().collect(), len }
+        let mut forms = String::new();
+        let entry = |(form, count): (String, f32)| {
+            let start = u32::try_from(forms.len()).ok()?;
+            forms.push_str(&form);
+            Some(Entry { start, end: u32::try_from(forms.len()).ok()?, count })
+        };
+        let entries = counts.into_iter().map_while(entry).collect();
+        Self { forms: forms.into(), entries, ..words }
     }
 
     /// Reads a statement. The words of an observation include the name of its entity.
@@ -50,22 +68,34 @@ impl Words {
         Self::of(&format!("{} {}", statement.entity.as_deref().unwrap_or_default(), statement.content))
     }
 
-    fn frequency(&self, wanted: &Key) -> f64 {
-        let prefix = wanted.split(|byte| *byte == 0).next().filter(|it| it.len() >= PREFIX_BYTES_MIN).unwrap_or(wanted);
-        let later = &self.counts[self.counts.partition_point(|(key, _)| key < wanted)..];
-        match later.first() {
-            Some((key, count)) if key == wanted => f64::from(*count),
-            Some((key, _)) if key.starts_with(prefix) => PREFIX_WEIGHT,
-            _ => 0.0,
+    /// How often the text has this form. If it has only a similar one, the result is below 1.
+    fn frequency(&self, wanted: &str, is_english: bool) -> f32 {
+        let form = |entry: &Entry| &self.forms[entry.start as usize..entry.end as usize];
+        let (earlier, later) = self.entries.split_at(self.entries.partition_point(|entry| form(entry) < wanted));
+        if let Some(same) = later.first().filter(|entry| form(entry) == wanted) {
+            return same.count;
         }
+        let like = |entry: &Entry| {
+            likeness(wanted, form(entry), is_english || self.is_english).map(|weight| weight * entry.count.min(1.0))
+        };
+        let earlier = earlier.iter().rev().take(NEIGHBOURS_MAX).map_while(like);
+        earlier.chain(later.iter().take(NEIGHBOURS_MAX).map_while(like)).fold(0.0, f32::max)
     }
 }
 
 /// The words to search for.
 #[derive(Clone, Debug)]
 pub struct Query {
-    /// Each word, and whether it is a stop word. A text needs one of the other words.
-    words: Vec<(Key, bool)>,
+    words: Vec<Wanted>,
+    is_english: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Wanted {
+    /// Each with its weight.
+    forms: Vec<(String, f32)>,
+    /// A text needs one of the other words.
+    is_stop: bool,
 }
 
 /// A text that has words of the query.
@@ -80,15 +110,20 @@ pub struct Hit {
 impl Query {
     /// Returns `None` for a text without letters and digits.
     pub fn of(text: &str) -> Option<Self> {
-        let mut words = BTreeMap::new();
+        let (mut words, mut has_english) = (BTreeMap::new(), false);
         each_word(text, |word| {
             if words.len() < QUERY_WORDS_MAX {
-                *words.entry(key(word)).or_insert(true) &= lexicon().is_stop(word);
+                let forms = forms(word);
+                let wanted = words.entry(forms[0].0.clone()).or_insert(Wanted { forms, is_stop: true });
+                wanted.is_stop &= lexicon().is_stop(word);
+                has_english |= is_english(word);
             }
         });
-        let has_others = words.values().any(|is_stop| !is_stop);
-        let words: Vec<_> = words.into_iter().map(|(key, is_stop)| (key, is_stop && has_others)).collect();
-        (!words.is_empty()).then_some(Self { words })
+        let mut words: Vec<Wanted> = words.into_values().collect();
+        if words.iter().all(|word| word.is_stop) {
+            words.iter_mut().for_each(|word| word.is_stop = false);
+        }
+        (!words.is_empty()).then_some(Self { words, is_english: has_english })
     }
 
     /// The best text comes first. Texts with equal scores keep their order.
@@ -96,8 +131,11 @@ impl Query {
         let count = texts.len() as f64;
         let len_mean = texts.iter().map(|it| it.len).sum::<usize>() as f64 / count;
         let mut scores = vec![(0.0, 0); texts.len()];
-        for (key, is_stop) in &self.words {
-            let frequencies = texts.iter().map(|it| it.frequency(key)).enumerate();
+        for Wanted { forms, is_stop } in &self.words {
+            let frequency = |text: &Words| {
+                forms.iter().map(|(form, weight)| weight * text.frequency(form, self.is_english)).fold(0.0, f32::max)
+            };
+            let frequencies = texts.iter().map(|it| f64::from(frequency(it))).enumerate();
             let found: Vec<_> = frequencies.filter(|(_, frequency)| *frequency > 0.0).collect();
             let rarity = ((count + 1.0) / (found.len() as f64 + 0.5)).ln() * if *is_stop { STOP_WEIGHT } else { 1.0 };
             for (index, frequency) in found {
@@ -106,7 +144,7 @@ impl Query {
                 *words += usize::from(!is_stop);
             }
         }
-        let all = self.words.iter().filter(|(_, is_stop)| !is_stop).count();
+        let all = self.words.iter().filter(|word| !word.is_stop).count();
         let mut hits: Vec<_> = scores.into_iter().enumerate().filter(|(_, (_, words))| *words > 0).collect();
         hits.sort_by(|(_, (a, _)), (_, (b, _))| f64::total_cmp(b, a));
         hits.into_iter().map(|(index, (_, words))| Hit { index, is_complete: words == all }).collect()
@@ -128,49 +166,6 @@ impl Query {
         let mark = |is_cut| if is_cut { "…" } else { "" };
         format!("{}{}{}", mark(best.start > 0), &text[best.clone()], mark(best.end < text.len()))
     }
-}
-
-fn key(word: &str) -> Key {
-    let (stem, mut key) = (stem(word), Key::default());
-    key.iter_mut().zip(stem.bytes()).for_each(|(place, byte)| *place = byte);
-    if stem.len() > key.len() {
-        key[10..].copy_from_slice(&xxh3_64(stem.as_bytes()).to_le_bytes()[..4]);
-    }
-    key
-}
-
-/// Visits the words in lower case and without accents. `web-01` and `userName` count as a whole, and by their parts.
-fn each_word(text: &str, mut visit: impl FnMut(&str)) {
-    let plain: String = text.nfkd().filter(|c| !('\u{300}'..='\u{36f}').contains(c)).collect();
-    let is_letter = |c: char| c.is_alphanumeric() || is_combining_mark(c);
-    for chunk in plain.split_whitespace() {
-        let chunk = chunk.trim_matches(|c| !is_letter(c));
-        let chunk = ["'s", "\u{2019}s"].iter().find_map(|it| chunk.strip_suffix(it)).unwrap_or(chunk);
-        let parts: Vec<&str> = chunk.split(|c| !is_letter(c)).flat_map(parts).collect();
-        parts.iter().for_each(|part| visit(&part.to_lowercase()));
-        if chunk.contains(is_unspaced) {
-            parts.windows(2).for_each(|pair| visit(&pair.concat().to_lowercase()));
-        } else if parts.len() > 1 {
-            visit(&chunk.to_lowercase());
-        }
-    }
-}
-
-/// Splits before a capital that follows a small letter, and around each character of a script without spaces.
-fn parts(mut word: &str) -> impl Iterator<Item = &str> {
-    std::iter::from_fn(move || {
-        let mut pairs = word.chars().zip(word.char_indices().skip(1));
-        let cut =
-            pairs.find(|(a, (_, b))| (a.is_lowercase() && b.is_uppercase()) || is_unspaced(*a) || is_unspaced(*b));
-        let part;
-        (part, word) = word.split_at(cut.map_or(word.len(), |(_, (at, _))| at));
-        (!part.is_empty()).then_some(part)
-    })
-}
-
-/// Thai, Lao, Japanese and Chinese.
-fn is_unspaced(c: char) -> bool {
-    matches!(c, '\u{e00}'..='\u{eff}' | '\u{3040}'..='\u{30ff}' | '\u{3400}'..='\u{9fff}')
 }
 
 #[cfg(test)]
@@ -199,11 +194,87 @@ mod tests {
             ("gate", ["The gateway", "The gate"]),
             ("user", ["The UserService", "The user"]),
             ("zurich cafe", ["Zürich", "Café in ZÜRICH"]),
+            ("сервера", ["на сервере", "два сервера"]),
             ("東京", ["京都の東にある", "彼は東京に住む"]),
         ] {
             assert_eq!(ranked(query, &texts), [texts[1], texts[0]], "{query}");
         }
         assert!(ranked("0123456789abcdef0", &["0123456789abcdef1"]).is_empty());
+    }
+
+    #[test]
+    fn a_word_is_found_in_code_and_languages_are_told_apart() {
+        let texts = [
+            "XMLParser leaks memory",
+            "Call utf8Decode on the result of read_config_file",
+            "The billing service of the shop is written in C#, as is the rest of its backend",
+            "Use C++17",
+            "The driver of the card is written in plain C.",
+            "F# is fine",
+            "The site of the shop has run on ASP.NET since the spring of last year",
+            "Net income",
+        ];
+        for (query, found) in [
+            ("parser", &[0][..]),
+            ("xml", &[0]),
+            ("decoding", &[1]),
+            ("UTF-8", &[1]),
+            ("readConfigFile", &[1]),
+            ("c#", &[2]),
+            ("C++", &[3]),
+            ("C", &[4]),
+            ("F#", &[5]),
+            (".NET", &[6]),
+            ("net", &[7, 6]),
+        ] {
+            assert_eq!(ranked(query, &texts), Vec::from_iter(found.iter().map(|at| texts[*at])), "{query}");
+        }
+    }
+
+    #[test]
+    fn a_word_finds_its_other_forms_and_no_other_text() {
+        let searches = [
+            ("회의 회의를", "회의는 금요일에 열린다"),
+            ("집 집은", "집에서는 쉰다"),
+            ("비밀번호 변경하다", "비밀번호를 매달 변경했습니다"),
+            ("Redis", "Redis를 쓴다"),
+            ("Москва Москвы живет", "Анна живёт в Москве"),
+            ("сервер серверами новый", "Диск на новом сервере заполнен"),
+            ("мережа помилки", "Помилка в мережі"),
+            ("خادم للخادم", "الخادم متوقف اليوم"),
+            ("شبكة مستخدم", "وبالشَّبكة مشكلة للمستخدمين"),
+            ("גיבוי קובץ הלילה", "הגיבויים של הקובץ רצים בלילה"),
+            ("δίσκος χρήστης", "Οι δίσκοι των χρηστών γέμισαν"),
+            ("कमरा किताब लड़का", "लड़कों की किताबें कमरे में हैं"),
+            ("கோப்பு", "கோப்புகளை நீக்கு"),
+            ("Haus Rechnungen Bücher", "Die Rechnung für das Buch liegt in den Häusern"),
+            ("canción servidores hablar", "Hablamos de las canciones del servidor"),
+            ("ordinateur fichier", "Les fichiers de l'ordinateur"),
+            ("baza Warszawa", "W bazie w Warszawie"),
+            ("sunucu sunucular kitap İzmir", "Kitabı IZMIR'deki sunucuda bul"),
+            ("サーバー 再起動", "毎晩サーバーを再起動します"),
+            ("备份", "每天晚上备份数据库"),
+            ("ข้อมูล", "สำรองข้อมูลทุกคืน"),
+        ];
+        let texts = searches.map(|(_, text)| text);
+        for (queries, text) in searches {
+            for query in queries.split(' ') {
+                assert_eq!(ranked(query, &texts), [text], "{query}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_word_that_only_begins_alike_is_not_found() {
+        for (query, text) in [
+            ("server", "Restart service"),
+            ("cat", "catch errors"),
+            ("plane", "The plant"),
+            ("мост", "Москва"),
+            ("회의", "회사는 크다"),
+        ] {
+            assert!(ranked(query, &[text]).is_empty(), "{query}");
+        }
     }
 
     #[test]
@@ -218,6 +289,11 @@ mod tests {
         fn each_text_with_words_finds_itself(text in "\\PC{0,80}") {
             prop_assert_eq!(ranked(&text, &[&text]).len(), usize::from(Query::of(&text).is_some()));
             Query::excerpt(Query::of(&text).as_ref(), &text, 16);
+        }
+
+        #[test]
+        fn no_word_makes_a_stemmer_panic(word in "(ισα){1,3}ν?|[а-я]{1,9}|[ء-ي]{1,9}|[அ-்]{1,9}|[가-힣]{1,4}") {
+            prop_assert!(ranked(&word, &[&word]).len() <= 1);
         }
     }
 }

@@ -20,6 +20,10 @@ type Place = (usize, Option<usize>);
 
 /// The result of the reference server: the entities that contain the query literally. `None` if it is empty or large.
 pub(super) fn literal(graph: &Graph, query: &str) -> Option<Graph> {
+    // Nearly each text contains a given letter. Whoever asks for `C` or `R` means the language.
+    if matches!(query.as_bytes(), [letter] if letter.is_ascii_alphabetic()) {
+        return None;
+    }
     let found: BTreeSet<usize> = containing(graph, query).map(|(entity, _)| entity).collect();
     let entities: Vec<Entity> = found.into_iter().map(|it| graph.entities[it].clone()).collect();
     let found = Graph { relations: relations_of(graph, &entities).cloned().collect(), entities };
