@@ -30,6 +30,7 @@ pub mod name;
 pub mod named;
 mod parse;
 pub mod partitions;
+pub mod pattern;
 pub mod policy;
 pub mod resolver;
 pub mod selection;

@@ -212,10 +212,11 @@ async fn tail(client: &Client, lines: u64, once: bool, output: Output) -> Result
 }
 
 async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Output) -> Result<(), Error> {
-    let mut table = Table::new(["INDEX", "TIME", "KIND", "EVENT"]).wrap(&[3]);
+    let (mut table, mut is_empty) = (Table::new(["INDEX", "TIME", "KIND", "EVENT"]).wrap(&[3]), left > 0);
     while left > 0 {
         asked.limit = Some(left.min(PAGE));
         let page = client.audit().list(&asked).await?;
+        is_empty &= page.items.is_empty();
         for (index, record) in page.items.iter().enumerate() {
             output.row(&mut table, record, cells(record, page.texts.get(index)))?;
             left -= 1;
@@ -226,6 +227,10 @@ async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Ou
         if asked.after.is_none() {
             break;
         }
+    }
+    if is_empty {
+        input::refuse_star("--prefix", asked.prefix.as_deref())?;
+        input::refuse_star("--document", asked.document.as_deref())?;
     }
     output.table(table.if_empty("no records"))
 }

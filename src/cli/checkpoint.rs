@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
+use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_contract::{CheckpointView, DocumentDiff, ForgetCheckpoints, KeepCheckpoints, NewCheckpoint};
 use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::Contents;
@@ -64,7 +65,7 @@ pub enum CheckpointCommand {
         from: String,
         /// The later checkpoint
         to: String,
-        /// Compare only documents whose names begin with this text, as in vms/
+        /// Compare only documents whose names begin with this text, as in vms/. A star stands for any text
         prefix: Option<String>,
         #[command(flatten)]
         key: KeyArg,
@@ -155,7 +156,7 @@ pub async fn checkpoint(
             let key = key.read()?;
             let key = key.as_deref();
             let (from, to) = (Contents::of(load(&api, &from, key).await?), Contents::of(load(&api, &to, key).await?));
-            diff(&from, &to, &prefix.unwrap_or_default(), output)
+            diff(&from, &to, &NamePattern::new(&prefix.unwrap_or_default()), output)
         }
         CheckpointCommand::Rm(args) => forget(&api, args, output).await,
         CheckpointCommand::Export { named, file } => export(&api, &named, &file, output).await,
@@ -241,12 +242,13 @@ fn show(view: &CheckpointView, output: Output) -> Result<(), Error> {
     output.either(view, || Block::from(table))
 }
 
-fn diff(from: &Contents, to: &Contents, prefix: &str, output: Output) -> Result<(), Error> {
-    let (mut from, mut to) = (from.documents(prefix).peekable(), to.documents(prefix).peekable());
+fn diff(from: &Contents, to: &Contents, names: &NamePattern, output: Output) -> Result<(), Error> {
+    let (mut from, mut to) = (from.documents(names.start()).peekable(), to.documents(names.start()).peekable());
     while let Some(name) = from.peek().into_iter().chain(to.peek()).map(|(name, _)| name).min().cloned() {
         let [before, after] = [&mut from, &mut to].map(|side| Some(side.next_if(|(next, _)| *next == name)?.1));
-        let diff = DocumentDiff::between(&name, before.as_ref(), after.as_ref()).filter(|_| !is_internal(&name));
-        print_diffs(diff.as_slice(), output)?;
+        if names.matches(&name) && !is_internal(&name) {
+            print_diffs(DocumentDiff::between(&name, before.as_ref(), after.as_ref()).as_slice(), output)?;
+        }
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use folkmoot_terminal::output::{Block, Output, many, word};
 use serde_json::Value;
 
 use crate::shared_args::RemoteArgs;
-use crate::{audit, time};
+use crate::{audit, input, time};
 
 /// The number of versions to request at once.
 const PAGE: u64 = 100;
@@ -119,6 +119,7 @@ pub struct DiffArgs {
 
 async fn diff(DiffArgs { documents, mut from, mut to, api }: DiffArgs, output: Output) -> Result<(), Error> {
     let (client, mut after, mut warnings) = (api.client()?, None, Warnings::new(output));
+    let mut is_empty = true;
     loop {
         let page = client.history().diff(&documents, &from, &to, after).await?;
         for (coverage, time) in [(&page.from, &mut from), (&page.to, &mut to)] {
@@ -126,10 +127,16 @@ async fn diff(DiffArgs { documents, mut from, mut to, api }: DiffArgs, output: O
             coverage.pin(time);
         }
         print_diffs(&page.items, output)?;
-        after = page.next;
+        (after, is_empty) = (page.next, is_empty && page.items.is_empty());
         if after.is_none() {
-            return Ok(());
+            break;
         }
+    }
+    match input::before_inner_star(&documents).filter(|_| is_empty) {
+        Some(start) => Err(Error::Nothing(format!(
+            "no difference for `{documents}`, where only a final star stands for any text. Try '{start}*'"
+        ))),
+        None => Ok(()),
     }
 }
 

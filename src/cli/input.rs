@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::io::Read;
 use std::path::Path;
 
+use folkmoot_contract::base::pattern::unmatched_star;
 use folkmoot_core::document::address::{AddressError, check_collection};
 use folkmoot_core::document::json;
 use folkmoot_core::query::type_of;
@@ -36,6 +37,17 @@ pub fn value(text: &str) -> Result<Value, Error> {
 pub fn collection(name: &str) -> Result<String, AddressError> {
     let name = name.strip_suffix('/').unwrap_or(name);
     check_collection(name).map(|()| name.to_owned())
+}
+
+/// Call this if the `text` of an option without patterns has selected nothing.
+pub fn refuse_star(option: &str, text: Option<&str>) -> Result<(), Error> {
+    text.and_then(|text| unmatched_star(option, text)).map(Error::Nothing).map_or(Ok(()), Err)
+}
+
+/// The text before a star that is not the last character. A scope takes such a star literally, which the user may not
+/// expect, unless the text begins with `=`.
+pub fn before_inner_star(scope: &str) -> Option<&str> {
+    scope.split_once('*').filter(|(_, rest)| !rest.is_empty() && !scope.starts_with('=')).map(|(start, _)| start)
 }
 
 /// Parses an argument as a JSON body. If the argument is `-`, the body is read from stdin.

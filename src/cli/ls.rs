@@ -76,13 +76,15 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
         return output.table(table);
     };
     let search = Search { filter, sort, select, count_by, explain };
-    let mut pages = client.documents().list(&collection, prefix).search(search).after(after).at(at);
+    let mut is_empty = after.is_none() && limit != Some(0);
+    let mut pages = client.documents().list(&collection, prefix.clone()).search(search).after(after).at(at);
     let (mut warnings, mut all) = (Warnings::new(output), Findings::default());
     let mut left = limit.unwrap_or(u64::MAX);
     while left > 0 {
         let Some(documents) = pages.next(&client, left).await? else { break };
         pages.coverage().into_iter().for_each(|coverage| warnings.say(coverage));
         add(&mut all, pages.findings());
+        is_empty &= documents.is_empty() && pages.findings().groups.iter().flatten().next().is_none();
         for group in pages.findings().groups.iter().flatten().take(left as usize) {
             output.either(group, || format!("{}\t{}", label(&group.value), group.count))?;
         }
@@ -95,7 +97,7 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
         }
     }
     all.warning.into_iter().chain(all.explain.as_ref().map(explained)).for_each(|text| output.say(text));
-    Ok(())
+    input::refuse_star("--prefix", prefix.as_deref().filter(|_| is_empty))
 }
 
 /// The value of a group as JSON. A string loses its quotes, unless it would then look like another value.

@@ -62,7 +62,7 @@ pub async fn nearest(args: NearestArgs, output: Output) -> Result<(), Error> {
     }
     // The client has already printed `LACKS_DATA`.
     found.warning.into_iter().filter(|warning| warning != LACKS_DATA).for_each(|warning| output.say(warning));
-    Ok(())
+    input::refuse_star("--prefix", found.items.is_empty().then_some(query.prefix.as_str()))
 }
 
 fn parse(text: &str) -> Result<NearestQuery, Error> {

@@ -8,6 +8,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, each};
 
 use crate::conflicts::actor_name;
+use crate::input::before_inner_star;
 use crate::settings::age_ms;
 use crate::shared_args::RemoteArgs;
 
@@ -38,7 +39,7 @@ pub enum TokenCommand {
         /// Limit the token to these collections (vms), prefixes (vms/eu-*) or documents (vms/vm-1). Queues belong to
         /// `tasks`, and locks to `locks`. Such a token sees neither the status nor alerts [default: all, except the
         /// system collections]
-        #[arg(long, value_name = "LIST", value_delimiter = ',')]
+        #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = scope)]
         collections: Option<Vec<Scope>>,
         /// The token expires after this time
         #[arg(long, value_name = "DURATION|never", default_value = "90d", value_parser = ttl)]
@@ -71,6 +72,16 @@ fn ttl(text: &str) -> Result<Ttl, &'static str> {
     match text {
         "never" => Ok(Ttl(None)),
         _ => age_ms(text).map(|ms| Ttl(Some(ms))).map_err(|_| "write it as 12h, 30d or never"),
+    }
+}
+
+fn scope(text: &str) -> Result<Scope, String> {
+    let scope = text.strip_prefix('=').unwrap_or(text).parse::<Scope>().map_err(|error| error.to_string())?;
+    match before_inner_star(text) {
+        Some(start) => Err(format!(
+            "only a final star stands for any text here, as in '{start}*'. If the id contains a star, write '={text}'"
+        )),
+        None => Ok(scope),
     }
 }
 

@@ -24,12 +24,14 @@ use crate::{read, time};
 #[command(after_long_help = "\
 Examples:
   folkmoot watch
+  folkmoot watch 'jobs/*/state'
   folkmoot watch vms --where 'host == \"ash\"'
   folkmoot watch vms/ --from 14:03
   folkmoot watch vms/ --json | jq .fields.power_state
   folkmoot watch tasks/run-7/ --since \"$LAST_ID\" --limit 100")]
 pub struct WatchArgs {
-    /// Watch only documents whose collection/id starts with this prefix
+    /// Watch only documents whose collection/id starts with this prefix. A star stands for any text, as in
+    /// 'jobs/*/state'. After a leading =, it stands for itself
     prefix: Option<String>,
     /// Follow the documents that match this filter, as in `ls --where`. The prefix must name a collection
     #[arg(long = "where", value_name = "FILTER", requires = "prefix", conflicts_with_all = ["from", "conflicts"])]

@@ -22,7 +22,8 @@ const FORGOTTEN: &str = "this node cannot resume this filtered watch: the positi
 /// The changes to watch.
 #[derive(Debug, Clone, Default)]
 pub struct WatchOptions {
-    /// Watch only documents whose `collection/id` starts with this prefix.
+    /// Watch only documents whose `collection/id` starts with this prefix. A star stands for any text, as in
+    /// `jobs/*/state`. After a leading `=`, it stands for itself.
     pub prefix: Option<String>,
     /// Continue after this position. If no position is given, the watch begins now.
     pub since: Option<String>,

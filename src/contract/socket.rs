@@ -45,7 +45,7 @@ pub struct Subscribe {
     pub sub: String,
     /// `docs`, `watch`, `changes`, `conflicts`, `alerts` or `messages`.
     pub kind: String,
-    /// The start of `collection/id`. For `docs`, it must name a collection.
+    /// The start of `collection/id`, or a pattern such as `jobs/*/state`. For `docs`, it must name a collection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
     /// Only for `docs`: a filter, as in `host == "ash"`.

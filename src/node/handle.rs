@@ -244,6 +244,8 @@ impl Node {
     /// Watches documents whose `collection/id` starts with `prefix`. The watch starts after the position `since`, or
     /// now if `since` is `None`. The stream ends only if the reader was too slow and missed changes, or if the node is
     /// broken. A new watch from the last position then returns the error.
+    ///
+    /// In all watches, a star stands for any text, as in `jobs/*/state`. After a leading `=`, it stands for itself.
     pub fn watch(&self, prefix: &str, since: Option<Position>) -> Result<BoxStream<'static, Change>, WatchError> {
         self.data().watch(prefix, since)
     }

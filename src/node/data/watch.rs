@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 pub use folkmoot_contract::ConflictNote;
 use folkmoot_contract::ParseError;
+use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_core::document::Address;
 use folkmoot_fleet::host::FellBehind;
 use futures::StreamExt;
@@ -122,6 +123,7 @@ pub enum WatchEvent {
 pub(crate) struct Open(DataNode, Arc<Watcher>);
 
 impl Open {
+    /// A star in `prefix` is an ordinary character.
     pub fn new(node: &DataNode, prefix: &str, wants: Wants) -> Result<Self, WatchError> {
         node.supervisor().check()?;
         let watcher = Arc::new(Watcher::new(prefix, wants));
@@ -207,7 +209,9 @@ pub fn watch_any(
     prefix: &str,
     is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
 ) -> Result<BoxStream<'static, ()>, WatchError> {
-    let (open, mut count) = (Open::new(node, prefix, Wants::Documents)?, node.inner.ring.count());
+    let names = NamePattern::new(prefix);
+    let (open, mut count) = (Open::new(node, names.start(), Wants::Documents)?, node.inner.ring.count());
+    let is_wanted = move |name: &str| names.matches(name) && is_wanted(name);
     let changes = async_stream::stream! {
         while open.0.supervisor().check().is_ok() {
             match open.next_document(&mut count) {
@@ -244,12 +248,14 @@ fn watch_ring(
         Some(at) if at.run == ring.run && (oldest..=newest).contains(&at.count) => at.count,
         Some(_) => return Err(WatchError::Expired { oldest: Some(Position { run: ring.run, count: oldest }) }),
     };
-    let open = Open::new(node, prefix, wants)?;
+    let names = NamePattern::new(prefix);
+    let open = Open::new(node, names.start(), wants)?;
     let events = async_stream::stream! {
         let ring = &open.0.inner.ring;
         while let (Ok(entry), Ok(())) = (ring.next(&mut count, &open.1), open.0.supervisor().check()) {
             let position = Position { run: ring.run, count };
             match entry {
+                Some(entry) if !names.matches(entry.name()) => {}
                 Some(Entry::Document(name)) if !is_wanted(&name) => {}
                 Some(Entry::Document(name)) => {
                     let Ok(address) = Address::parse(&name) else { continue };

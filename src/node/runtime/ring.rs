@@ -33,7 +33,7 @@ pub(crate) enum Entry {
 }
 
 impl Entry {
-    fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         match self {
             Entry::Document(name) => name,
             Entry::Conflict { note, .. } => &note.0.document,

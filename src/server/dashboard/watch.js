@@ -13,7 +13,8 @@ const subscribe = (sub) => send?.({ type: 'subscribe', sub, kind: 'changes', pre
  */
 export function watch(prefix, notify) {
   const sub = `watch-${++count}`;
-  watches.set(sub, { prefix, notify });
+  // The pages pass names, in which a star is an ordinary character.
+  watches.set(sub, { prefix: `=${prefix}`, notify });
   subscribe(sub);
   return () => watches.delete(sub) && send?.({ type: 'unsubscribe', sub });
 }

@@ -26,7 +26,7 @@ const CHANGE_BYTES_MAX: usize = 16 << 10;
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Watch {
-    /// The start of the names, such as tasks/
+    /// The start of the names, such as tasks/, or jobs/*/state
     prefix: String,
     since: Option<String>,
     /// 0 to 30

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::http::Method;
+use folkmoot_contract::base::pattern::unmatched_star;
 use folkmoot_contract::url::query;
 use folkmoot_contract::{Document, Embedding, Listing, NearestQuery, Neighbours};
 use folkmoot_core::document::Address;
@@ -125,12 +126,19 @@ pub(super) async fn find(call: Call, find: Find) -> ToolResult {
     let parameters =
         json!({ "where": filter, "prefix": prefix, "sort": sort, "select": select, "after": after, "limit": limit });
     let page: Listing = call.get(&format!("/v1/docs/{collection}"), parameters).await?;
+    if page.items.is_empty() && page.next.is_none() && after.is_none() {
+        refuse_star(prefix.as_deref().unwrap_or_default())?;
+    }
     page.findings.warning.into_iter().for_each(|warning| call.warn(warning));
     Ok(json!({ "items": page.items.into_iter().map(shown).collect::<Vec<_>>(), "next": page.next }).into())
 }
 
 async fn nearest(call: &Call, collection: &str, search: NearestQuery) -> ToolResult {
+    let prefix = search.prefix.clone();
     let found: Neighbours = call.post(&format!("/v1/nearest/{collection}"), search).await?;
+    if found.items.is_empty() {
+        refuse_star(&prefix)?;
+    }
     found.warning.into_iter().for_each(|warning| call.warn(warning));
     let items = found.items.into_iter().map(|neighbour| {
         let mut item = shown(neighbour.document);
@@ -138,6 +146,10 @@ async fn nearest(call: &Call, collection: &str, search: NearestQuery) -> ToolRes
         item
     });
     Ok(json!({ "items": items.collect::<Vec<_>>() }).into())
+}
+
+fn refuse_star(prefix: &str) -> ToolResult<()> {
+    unmatched_star("`prefix`", prefix).map(Failure::new).map_or(Ok(()), Err)
 }
 
 /// Leaves out the parts that an agent does not need, and those that are empty.

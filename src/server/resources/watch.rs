@@ -10,6 +10,7 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::response::Response;
+use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_contract::{DocumentDeleted, DocumentLeft, DocumentPut, Event, Replay, Role, Synced, Time};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, collection_of};
@@ -34,12 +35,14 @@ use crate::http::problem::{Kind, Problem, RESYNC, bad_position};
 use crate::http::query::Parameter;
 use crate::http::{openapi, permission, wire};
 
-pub(crate) const PREFIX_BYTES_MAX: usize = COLLECTION_BYTES_MAX + 1 + ID_BYTES_MAX;
+/// The longest name, with a leading `=` or a final star.
+pub(crate) const PREFIX_BYTES_MAX: usize = COLLECTION_BYTES_MAX + 2 + ID_BYTES_MAX;
 
 static PREFIX: Parameter = Parameter::text(
     "prefix",
     PREFIX_BYTES_MAX,
-    "Only documents whose `collection/id` starts with this, e.g. `vms/` or `vms/eu-`.",
+    "Only documents whose `collection/id` starts with this, e.g. `vms/` or `vms/eu-`. A star stands for any text, \
+     as in `jobs/*/state`. After a leading `=`, it stands for itself.",
 );
 static SINCE: Parameter = Parameter::text(
     "since",
@@ -192,9 +195,11 @@ impl Subject {
     fn of(req: &ApiRequest) -> Result<Self, Problem> {
         let (prefix, conflicts) = (req.params.text(&PREFIX).unwrap_or(""), req.params.flag(&CONFLICTS));
         let interest = req.params.text(&WHERE).map(|filter| interest(req, prefix, filter)).transpose()?;
-        let prefix = interest.as_ref().map_or(prefix, |interest| &interest.prefix).to_owned();
-        req.caller.check_any(&prefix)?;
-        Ok(Self { node: req.node.clone(), caller: req.caller.clone(), prefix, conflicts, interest })
+        match &interest {
+            Some(interest) => req.caller.check_any(&interest.prefix)?,
+            None => req.caller.check_any(NamePattern::new(prefix).start())?,
+        }
+        Ok(Self { node: req.node.clone(), caller: req.caller.clone(), prefix: prefix.to_owned(), conflicts, interest })
     }
 
     async fn check_typos(&self, req: &ApiRequest) -> Result<(), Problem> {
@@ -210,7 +215,7 @@ impl Subject {
     fn follow(&self, since: Option<Position>) -> Result<(Position, Changes), WatchError> {
         if let Some(interest) = &self.interest {
             let (start, events) = watch_interest(self.node.data(), interest, since)?;
-            let collection = collection_of(&self.prefix).to_owned();
+            let collection = collection_of(&interest.prefix).to_owned();
             let events = events.map_ok(move |(position, event)| (position, of_filter(&collection, event, position)));
             return Ok((start, events.map_err(|error| error.to_string()).boxed()));
         }
@@ -399,6 +404,20 @@ mod tests {
         assert_eq!(from_start.next().await.unwrap().0, "ready");
         let (name, _, data) = from_start.next().await.unwrap();
         assert_eq!((&*name, &data["id"]), ("delete", &json!("a")), "a change shows the document as it is now");
+    }
+
+    #[tokio::test]
+    async fn a_star_selects_the_live_changes_and_the_replayed_ones() {
+        let server = Server::start().await;
+        let mut live = server.events("/v1/watch?prefix=jobs/*/state", "").await;
+        assert_eq!(live.next().await.unwrap().0, "ready");
+        for id in ["7/log", "7/state"] {
+            server.json("PUT", &format!("/v1/docs/jobs/{id}"), json!({})).await;
+        }
+        assert_eq!(live.next().await.unwrap().2["id"], "7/state");
+        let mut past = server.events("/v1/watch?prefix=jobs/*/state&from=-1h", "").await;
+        assert_eq!(past.next().await.unwrap().0, "replay");
+        assert_eq!(past.next().await.unwrap().2["id"], "7/state");
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_contract::{
     AlertView, ConflictNote, DocumentLeft, DocumentPut, InboxItem, Role, Subscribe, SubscriptionEvent,
 };
@@ -57,6 +58,7 @@ impl Feed {
     pub async fn of(api: &Api, caller: &Caller, request: &Subscribe) -> Result<Self, Problem> {
         let refuse = |detail: &str| Err(Problem::new(Kind::BadParameter, detail));
         let prefix = request.prefix.as_deref().unwrap_or_default();
+        let check_prefix = || caller.check_any(NamePattern::new(prefix).start());
         match (request.kind.as_str(), &request.filter) {
             _ if prefix.len() > PREFIX_BYTES_MAX => refuse("`prefix` is longer than any name of a document"),
             (kind, _) if kind != "watch" && (request.from.is_some() || request.conflicts) => {
@@ -76,10 +78,10 @@ impl Feed {
                 refuse("only `messages` takes `name`, `groups` and `task`: leave them out")
             }
             ("docs", _) => Self::of_docs(api, caller, request).await,
-            ("watch", None) => caller.check_any(prefix).map(|()| Self::Watch(Watch::of(request))),
-            ("changes", None) => caller.check_any(prefix).map(|()| Self::Changes { prefix: prefix.to_owned() }),
+            ("watch", None) => check_prefix().map(|()| Self::Watch(Watch::of(request))),
+            ("changes", None) => check_prefix().map(|()| Self::Changes { prefix: prefix.to_owned() }),
             ("conflicts", None) => {
-                caller.check_any(prefix)?;
+                check_prefix()?;
                 check_has_data(&api.node)?;
                 Ok(Self::Conflicts { prefix: prefix.to_owned() })
             }
@@ -188,7 +190,8 @@ fn conflicts(node: Node, caller: Caller, prefix: String, since: Option<&str>) ->
         None => (parse(&first)?, None),
     };
     let changes = watch_conflicts(node.data(), &prefix, start)?;
-    let is_wanted = move |sources: &DataSources| sources.document.starts_with(&prefix) && caller.may_see(sources);
+    let names = NamePattern::new(&prefix);
+    let is_wanted = move |sources: &DataSources| names.matches(&sources.document) && caller.may_see(sources);
     let events = async_stream::stream! {
         while let Some(last) = after {
             let notes = conflict_notes(node.data(), &last, CONFLICTS_AT_ONCE);

@@ -9,6 +9,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_core::conflict::variables::{STEPS_MAX, Spent};
 use folkmoot_core::document::Address;
 use folkmoot_core::query::Filter;
@@ -34,6 +35,8 @@ const CHEAP_STEPS_MAX: u64 = STEPS_MAX / 50;
 pub struct Interest {
     /// Starts with a collection and a slash.
     pub prefix: String,
+    /// Selects among the documents under `prefix`.
+    pub names: NamePattern,
     /// The condition that a document must meet.
     pub filter: Arc<Filter>,
     /// Names the reader and its permissions. Only the same reader can resume a watch.
@@ -102,8 +105,8 @@ impl Session {
     /// Goes back to the event `number`. Returns false and changes nothing if this is not possible.
     pub fn resume(&mut self, interest: &Interest, number: u64) -> bool {
         let own = &self.interest;
-        let is_same = (&own.prefix, own.filter.text(), &own.reader)
-            == (&interest.prefix, interest.filter.text(), &interest.reader);
+        let is_same = (&own.prefix, &own.names, own.filter.text(), &own.reader)
+            == (&interest.prefix, &interest.names, interest.filter.text(), &interest.reader);
         let Some(undone) = is_same.then(|| self.mirror.rewind(number)).flatten() else { return false };
         undone.into_iter().rev().for_each(|name| self.due.push_front(name));
         self.resumes += 1;
@@ -155,8 +158,9 @@ impl Session {
 
     /// Compares a document with the mirror. If they differ, records and returns an event.
     fn check(&mut self, node: &DataNode, name: Arc<str>) -> Result<Option<(u64, FilterEvent)>, WatchError> {
-        let Interest { filter, may_read, .. } = &self.interest;
-        let Some(address) = Address::parse(&name).ok().filter(|_| may_read(&name)) else { return Ok(None) };
+        let Interest { names, filter, may_read, .. } = &self.interest;
+        let is_wanted = names.matches(&name) && may_read(&name);
+        let Some(address) = Address::parse(&name).ok().filter(|_| is_wanted) else { return Ok(None) };
         let (id, document) = (address.id().to_owned(), node.read(&address)?.document);
         let (deleted, spent) = (document.is_none(), Spent::default());
         let test = |resolved: &ResolvedDocument| {

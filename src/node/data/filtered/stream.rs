@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::query::Filter;
 use futures::StreamExt;
@@ -65,12 +66,20 @@ impl<T> FilterEvent<T> {
 }
 
 impl Interest {
-    /// The interest of a reader that may read everything. `prefix` is a collection, or the start of names in it.
+    /// The interest of a reader that may read everything. `prefix` is a collection, or a pattern of names in it.
     pub fn new(prefix: &str, filter: Filter) -> Result<Self, WatchError> {
-        let (collection, start) = prefix.split_once('/').unwrap_or((prefix, ""));
+        let names = NamePattern::new(prefix);
+        let (collection, start) = match names.start().split_once('/') {
+            Some(parts) => parts,
+            // `vm*` stands for several collections.
+            None if names.has_star() => return Err(WatchError::NoCollection),
+            None => (names.start(), ""),
+        };
         check_collection(collection).map_err(|_| WatchError::NoCollection)?;
         let prefix = format!("{collection}/{start}");
-        Ok(Self { prefix, filter: Arc::new(filter), reader: String::new(), may_read: Arc::new(|_| true) })
+        // `vms` and `vms/` are the same watch, and can resume each other.
+        let names = if names.has_star() { names } else { NamePattern::new(&format!("={prefix}")) };
+        Ok(Self { prefix, names, filter: Arc::new(filter), reader: String::new(), may_read: Arc::new(|_| true) })
     }
 }
 

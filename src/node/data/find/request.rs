@@ -189,7 +189,7 @@ impl DataNode {
     /// the name after which the scan continues, or `None` at its end.
     pub(crate) async fn matching_names(
         &self,
-        Interest { prefix, filter, may_read, .. }: Interest,
+        Interest { prefix, names: pattern, filter, may_read, .. }: Interest,
         after: Option<Arc<str>>,
         limit: usize,
     ) -> Result<(Vec<Arc<str>>, Option<Arc<str>>), FindError> {
@@ -199,7 +199,7 @@ impl DataNode {
             let (start, mut names, mut next) = (Instant::now(), Vec::new(), None);
             walk.each_within(after.as_deref(), &walk.restrictions(&filter), &mut |(name, _), reader| {
                 // The filter must not see other documents: its running time would reveal their values.
-                if may_read(name) && filter.test(&WithDefaults(reader)) == Ok(true) {
+                if pattern.matches(name) && may_read(name) && filter.test(&WithDefaults(reader)) == Ok(true) {
                     names.push(name.clone());
                 }
                 next = (names.len() == limit || start.elapsed() > SCAN_STEP_MAX).then(|| name.clone());

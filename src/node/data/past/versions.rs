@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_contract::{Coverage, DocumentDiff, DocumentVersion, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::expiry::MARK_KEY;
@@ -152,7 +153,9 @@ pub async fn replay_of(
     prefix: &str,
     from: &Moment,
 ) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
-    let (node, selection, from) = (node.clone(), Selection::prefix(prefix), node.history().time_of(from).await?);
+    let names = NamePattern::new(prefix);
+    let (node, selection, from) = (node.clone(), Selection::prefix(names.start()), node.history().time_of(from).await?);
+    let is_wanted = move |name: &str| names.matches(name) && is_wanted(name);
     let (view, mut coverage) = node.history().view_at(&selection, from, from).await?;
     // A replay needs every later time too.
     coverage.complete = coverage.complete_from.is_some_and(|start| start.0 <= from);

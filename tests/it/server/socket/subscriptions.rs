@@ -53,6 +53,35 @@ async fn subscriptions_share_a_connection_and_send_the_state_and_then_changes() 
 }
 
 #[tokio::test]
+async fn a_star_selects_documents_or_gets_an_error() {
+    let cluster = Cluster::start(1).await;
+    let (node, http) = (&cluster[0], &cluster[0].http);
+    for name in ["jobs/*/state", "jobs/7/log", "jobs/7/state"] {
+        http.put(name, json!({})).await.ok();
+    }
+    let mut peer = Peer::open(http).await;
+    peer.subscribe(json!({ "sub": "literal", "kind": "docs", "prefix": "=jobs/*" })).await;
+    peer.expect(&["enter */state", "synced"]).await;
+    peer.subscribe(docs("jobs/*/state")).await;
+    peer.expect(&["enter */state", "enter 7/state", "synced"]).await;
+    for name in ["jobs/7/log", "jobs/7/state"] {
+        http.delete(name).await.ok();
+    }
+    peer.expect(&["leave 7/state"]).await;
+    assert!(node.cli(&["watch", "job*", "--where", "true"]).await.failed(2).contains("one collection"));
+
+    assert!(node.cli(&["ls", "jobs", "--prefix", "*"]).await.ok().starts_with("*/state"));
+    for (command, code) in [
+        ("ls jobs --prefix 7*", 4),
+        ("history audit ls --prefix jobs/7*", 4),
+        ("history diff jobs/*/log --from -1h", 4),
+        ("token create a --role read --collections jobs/*/state", 2),
+    ] {
+        assert!(node.cli(&Vec::from_iter(command.split(' '))).await.failed(code).contains(" star "), "{command}");
+    }
+}
+
+#[tokio::test]
 async fn a_position_resumes_exactly_at_its_node_and_gives_a_gap_elsewhere() {
     let mut cluster = Cluster::start(2).await;
     let (http, things) = (cluster[0].http.clone(), docs("things"));
