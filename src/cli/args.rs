@@ -8,6 +8,7 @@ use folkmoot_node::runtime::huge_pages;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::children::guard;
 use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::log;
 use folkmoot_terminal::output::{Block, Output};
 use folkmoot_terminal::signals::end_at_signal_in_container;
 use futures::FutureExt;
@@ -15,7 +16,7 @@ use futures::future::LocalBoxFuture;
 
 use crate::shared_args::RemoteArgs;
 use crate::{
-    about, cache, checkpoint, flags, groups, history, keys, lock, ls, mcp, members, message, nearest, overview,
+    about, cache, checkpoint, config, flags, groups, history, keys, lock, ls, mcp, members, message, nearest, overview,
     partition, read, run as node, schema, secrets, service, status, task, template, token, top, transfer, usage, vm,
     watch, write,
 };
@@ -136,24 +137,31 @@ enum Command {
 pub fn main() -> ExitCode {
     huge_pages::suspend();
     folkmoot_terminal::local::set_setting_keys(crate::settings::keys());
-    let output = Output { json: false };
     let program = Cli::command();
     let arguments = flags::move_behind_command(&program, std::env::args_os());
+    let texts = || Vec::from_iter(arguments.iter().map(|argument| argument.to_string_lossy().into_owned()));
+    let fail = |message: Block| {
+        // If `run` has failed before it had its settings, it has not chosen the format of its log yet.
+        if arguments.get(1).is_some_and(|command| command == "run") {
+            log::choose_json(config::asks_for_json_log(&texts()));
+        }
+        Output { json: false }.say_error(message);
+    };
     let cli = match program.try_get_matches_from(&arguments).and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         // The error quotes the arguments. A script may have taken them from a document, so `say` escapes control
         // characters.
         Err(error) if error.use_stderr() => {
-            let arguments: Vec<_> = arguments.iter().map(|argument| argument.to_string_lossy().into_owned()).collect();
+            let arguments = texts();
             let text = usage::explain(&Cli::command(), &error, &arguments);
-            output.say(Block(secrets::hide_in_usage_error(&text, arguments.into_iter())));
+            fail(Block(secrets::hide_in_usage_error(&text, arguments.into_iter())));
             return ExitCode::from(2);
         }
         Err(help) => help.exit(),
     };
     let Err(error) = run(cli) else { return ExitCode::SUCCESS };
     if !matches!(error, Error::PipeClosed | Error::Exited(_)) {
-        output.say(error.message());
+        fail(error.message());
     }
     ExitCode::from(error.code())
 }

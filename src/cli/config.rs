@@ -9,7 +9,7 @@ use folkmoot_core::document::toml::check_toml;
 use folkmoot_node::{Join, LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::{
-    CONFIG_FILE_DEFAULT, check_node_path, data_dir_default, named_config, read_default_config, socket_path,
+    CONFIG_FILE_DEFAULT, check_node_path, data_dir_default, named_config, read_default_config, socket_path, variable,
 };
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -51,6 +51,28 @@ pub fn data_dir() -> Result<PathBuf, Error> {
     let [file, variables] = read_sources(&Layer::new(), None, None)?;
     let given = variables.get("data_dir").or(file.get("data_dir"));
     Ok(given.and_then(|given| given.texts.first()).map_or_else(data_dir_default, PathBuf::from))
+}
+
+/// True if the sources of a `run` with these arguments set `log_format` to `json`. Unlike [`load`], this ignores all
+/// other settings, so that an error in them can be logged in this format.
+pub fn asks_for_json_log(arguments: &[String]) -> bool {
+    let flag = |name: &str| {
+        arguments.iter().enumerate().find_map(|(at, argument)| match argument.strip_prefix(name)? {
+            "" => arguments.get(at + 1).cloned(),
+            rest => rest.strip_prefix('=').map(str::to_owned),
+        })
+    };
+    let in_file = || {
+        let text = match flag("--config").or_else(|| variable("FOLKMOOT_CONFIG")) {
+            // A pipe has already been read, and opening it again could block.
+            Some(path) => Path::new(&path).is_file().then(|| std::fs::read_to_string(&path))?,
+            None => read_default_config().ok()?,
+        };
+        // The file may be malformed elsewhere, so each line is parsed alone.
+        text.ok()?.lines().find_map(|line| from_file(Path::new(""), line).ok()?.remove("log_format")?.texts.pop())
+    };
+    let format = flag("--log-format").or_else(|| variable("FOLKMOOT_LOG_FORMAT")).or_else(in_file);
+    format.as_deref() == Some("json")
 }
 
 /// The settings in the file, and those in the variables.

@@ -85,6 +85,10 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
         log::rotate(path);
     }
     let config = args.settings.load()?;
+    let is_json = config.settings.log_format == "json";
+    log::choose_json(is_json);
+    // A container or a service manager mixes stdout into the log.
+    let output = Output { json: output.json || is_json };
     let filter = start_log(&config.settings.log)?;
     let key = encryption::node_key(&config.settings)?;
     let restore = match &args.restore {

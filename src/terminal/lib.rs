@@ -4,6 +4,7 @@ pub mod api;
 pub mod children;
 mod escape;
 pub mod exit;
+mod json_log;
 pub mod listeners;
 pub mod local;
 pub mod log;

@@ -14,6 +14,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer as _, Registry, reload};
 
 use super::escape;
+pub use super::json_log::choose_json;
+use super::json_log::{self, Record};
 use super::stderr::Stderr;
 pub use super::stderr::{flush, rotate};
 
@@ -49,7 +51,7 @@ pub fn init(filter: &str) -> Result<LogFilter, LogError> {
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(|| Stderr)
         .with_ansi(io::IsTerminal::is_terminal(&io::stderr()))
-        .event_format(PlainLine)
+        .event_format(Line { is_json: json_log::is_on() })
         .with_filter(targets);
     tracing_subscriber::registry().with(lines).try_init().map_err(|_| LogError::AlreadySet)?;
     Ok(LogFilter(handle))
@@ -62,15 +64,20 @@ fn targets(filter: &str) -> Result<Targets, LogError> {
     Ok(if filter.contains("rmcp") { targets } else { targets.with_target("rmcp", LevelFilter::OFF) })
 }
 
-/// Formats a record as `<time>  INFO <target>: <message> <name>=<value>…`. The result is always one line.
-struct PlainLine;
+/// Formats a record as `<time>  INFO <target>: <message> <name>=<value>…`, or as JSON. The result is always one line.
+struct Line {
+    is_json: bool,
+}
 
-impl<S, N> FormatEvent<S, N> for PlainLine
+impl<S, N> FormatEvent<S, N> for Line
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
     fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+        if self.is_json {
+            return writer.write_str(&Record::of(event).line());
+        }
         let (mut message, mut fields) = (String::new(), String::new());
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| match field.name() {
             "message" => message = format!("{value:?}"),
@@ -100,16 +107,37 @@ mod tests {
 
     use super::*;
 
+    fn logged(format: Line, log: impl FnOnce()) -> String {
+        let file = Arc::new(tempfile::tempfile().unwrap());
+        let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(file.clone()).event_format(format);
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), log);
+        (&*file).rewind().unwrap();
+        io::read_to_string(&*file).unwrap()
+    }
+
+    #[test]
+    fn a_json_line_keeps_the_types_of_its_fields_and_hides_secrets() {
+        let text = logged(Line { is_json: true }, || {
+            let name = format!("\"\u{202e}\nfmt1_{}", "a".repeat(40));
+            tracing::warn!(peers = 3, %name, level = true, "lost {name}");
+        });
+        assert!(text.lines().count() == 1 && !text.contains('\u{202e}'), "{text}");
+        let mut line: serde_json::Value = serde_json::from_str(&text).unwrap();
+        assert!(line["timestamp"].take().as_str().unwrap().ends_with('Z'));
+        let name = "\"\u{202e}\nfmt1_[hidden]";
+        let expected = serde_json::json!({
+            "timestamp": null, "level": "WARN", "target": module_path!(), "message": format!("lost {name}"),
+            "fields": { "peers": 3, "name": name, "level": true },
+        });
+        assert_eq!(line, expected);
+    }
+
     #[test]
     fn a_plain_line_is_one_line_whatever_the_values_hold() {
-        let file = Arc::new(tempfile::tempfile().unwrap());
-        let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(file.clone()).event_format(PlainLine);
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
+        let text = logged(Line { is_json: false }, || {
             let name = "a\n2026-01-01 ERROR forged\u{1b}[2J\u{202e}";
             tracing::warn!(peers = 3, %name, said = name, "lost {name}");
         });
-        (&*file).rewind().unwrap();
-        let text = io::read_to_string(&*file).unwrap();
         assert_eq!(text.lines().count(), 1, "{text}");
         assert!(!text.contains(['\u{1b}', '\u{202e}']), "{text}");
         let said = r"a\n2026-01-01 ERROR forged\u001b[2J\u202e";

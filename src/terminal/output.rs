@@ -11,9 +11,11 @@ use folkmoot_contract::{Page, redact};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
+use tracing::Level;
 
 use crate::escape;
 use crate::exit::Error;
+use crate::json_log::{self, Record};
 pub use crate::table::{Table, brief};
 
 /// Prints to stdout and stderr. With `json`, data is printed as JSON.
@@ -55,6 +57,13 @@ pub fn word_of(value: &Value) -> String {
         Value::Null => String::new(),
         Value::String(text) => word(text).into_owned(),
         other => word(&other.to_string()).into_owned(),
+    }
+}
+
+fn print_message(level: Level, text: &str) {
+    match json_log::is_on() {
+        true => Record::new(level, text.strip_prefix("folkmoot: ").unwrap_or(text)).print(),
+        false => _ = writeln!(io::stderr().lock(), "{}", redact(text)),
     }
 }
 
@@ -146,7 +155,12 @@ impl Output {
 
     /// Prints a message for a person. Hides secrets. Errors are ignored, because a message is not data.
     pub fn say(&self, text: impl Text) {
-        let _ = writeln!(io::stderr().lock(), "{}", redact(&text.escaped()));
+        print_message(Level::INFO, &text.escaped());
+    }
+
+    /// Prints the error with which the process ends.
+    pub fn say_error(&self, text: impl Text) {
+        print_message(Level::ERROR, &text.escaped());
     }
 
     /// Warns that a list may have stale values. Call this after printing the list.

@@ -12,6 +12,10 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
+use tracing::Level;
+
+use crate::json_log::{self, Record};
+
 /// The maximum number of lines that wait to be written.
 const LINES_MAX: usize = 4_096;
 /// The maximum time to wait for unwritten lines when the process ends.
@@ -87,7 +91,10 @@ fn write_all(jobs: &Receiver<Job>, mut to: impl Write) {
         }
         let lost = LOST.swap(0, Ordering::Relaxed);
         if lost > 0 {
-            let _ = writeln!(to, "folkmoot: {lost} log lines were lost because nobody read them");
+            let text = format!("{lost} log lines were lost because nobody read them");
+            let line =
+                if json_log::is_on() { Record::new(Level::WARN, &text).line() } else { format!("folkmoot: {text}\n") };
+            let _ = to.write_all(line.as_bytes());
         }
     }
 }

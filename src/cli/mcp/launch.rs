@@ -63,6 +63,7 @@ pub(super) async fn connect(api: &ApiArg, output: Output) -> Result<Client, Erro
                 let bytes = std::fs::read(&log).unwrap_or_default();
                 // The log is shorter than before if the node has rotated it.
                 let text = String::from_utf8_lossy(bytes.get(log_start..).unwrap_or(&bytes));
+                let text: String = text.lines().map(as_text).collect();
                 let cause = match has_ended {
                     true => Some(text.rsplit_once("folkmoot: ").map_or("", |(_, cause)| cause.trim())),
                     // Without its socket, the node is of no use to this command.
@@ -125,6 +126,12 @@ fn data_dir() -> Result<PathBuf, Error> {
     local::check_node_path(&dir, local::named_config()?.as_deref().map(Path::new))?;
     check_owner(&dir)?;
     Ok(dir)
+}
+
+/// Turns a line of a JSON log into the text that the node would otherwise have printed, as far as a search needs it.
+fn as_text(line: &str) -> String {
+    let record: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
+    record["message"].as_str().map_or_else(|| format!("{line}\n"), |message| format!("folkmoot: {message}\n"))
 }
 
 /// Returns `None` if another process has started the node.

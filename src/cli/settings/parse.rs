@@ -166,6 +166,13 @@ pub fn kept(text: &str) -> Result<usize, String> {
     text.parse::<u16>().map(usize::from).map_err(|_| format!("`{text}` is not a number from 0 to {}", u16::MAX))
 }
 
+pub fn log_format(text: &str) -> Result<String, String> {
+    match text {
+        "text" | "json" => Ok(text.to_owned()),
+        _ => Err(format!("`{text}` is neither `text` nor `json`")),
+    }
+}
+
 pub fn log(text: &str) -> Result<String, String> {
     let wrong = |error| format!("`{text}` is not a log filter ({error}); write it as info,folkmoot=debug");
     text.parse::<Targets>().map(|_| text.to_owned()).map_err(wrong)

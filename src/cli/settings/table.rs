@@ -346,6 +346,12 @@ settings! {
     /// The log goes to stderr.
     log: String = one("FILTER", parse::log).default("info")
         => ToDaemon; // `run::start_log` applies it.
+
+    /// With `json`, each line on stderr is a JSON object, and so is the line that says that the node is ready.
+    ///
+    /// See [collect the log](operate.md#collect-the-log).
+    log_format: String = one("text|json", parse::log_format).default("text")
+        => ToDaemon; // `run::run_node` applies it.
 }
 
 pub fn keys() -> impl Iterator<Item = &'static str> {

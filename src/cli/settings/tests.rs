@@ -56,7 +56,7 @@ fn every_setting_reaches_the_node_or_its_server() {
     let has_effect = |key| samples.iter().filter_map(|text| effect(Some((key, text)))).any(|it| it != usual);
     assert_eq!(
         keys().filter(|key| !has_effect(*key)).collect::<Vec<_>>(),
-        ["api", "socket", "dns", "consul_api", "join_file", "encryption_key_file", "log"],
+        ["api", "socket", "dns", "consul_api", "join_file", "encryption_key_file", "log", "log_format"],
         "only the daemon's own settings may have no effect. A new kind of value may need a sample in this test"
     );
 }
