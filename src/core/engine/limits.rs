@@ -111,7 +111,7 @@ pub struct Limits {
     pub token_replicas: usize,
     /// The maximum number of documents to check for conflicts in one step. Each takes 20 to 40 µs, so a step takes up
     /// to 10 ms by default. A catch-up or a change of policy can affect more documents. These are checked in later
-    /// steps, between other inputs.
+    /// steps, between other inputs. A step checks fewer documents if it finds many new conflicts.
     pub checked_at_once: usize,
     /// The maximum number of values to index in one step. Each takes 0.2 to 1 µs, so a step takes up to 2 ms by
     /// default. The default covers the largest batch of the API in a collection with two indexes.

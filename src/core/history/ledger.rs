@@ -4,21 +4,30 @@
 //! rule that chose this winner. Each node keeps its own entries in a separate tree of its store. If there are too many
 //! entries, the oldest are removed. To restore a value, write it again.
 //!
-//! The key of a row is `ledger/` followed by the entry's number, big-endian. A row holds a version byte and the entry.
+//! A row holds a version byte and one entry, or several compressed entries of the same commit. Its key is `ledger/`
+//! followed by the number of its last entry, big-endian.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::crdt::named::named;
 use crate::crdt::{FieldKind, Resolver};
-use crate::document::codec::{DecodeError, FORMAT_VERSION, decode_serde, encode_serde};
+use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode_serde, encode_serde};
 
 /// The maximum number of entries. At 1 KB each, they take 64 MB, both in memory and on disk. See also [`BYTES_MAX`].
 pub const ENTRIES_MAX: usize = 65_536;
 /// The maximum total size of the values in the ledger.
 pub const BYTES_MAX: usize = 64 << 20;
 const PREFIX: &[u8] = b"ledger/";
+/// The version byte of a row with several entries. Version 0.3 cannot read it.
+const PACKED: u8 = 0x82;
+/// The maximum number of entries in a row. The store pays for each row, and most bytes of an entry are replica ids
+/// that its neighbours repeat. Small entries fill about 32 KB before compression.
+const PACKED_ENTRIES_MAX: usize = 128;
+/// Entries that are larger together get a row each, because a row stays on the disk until all its entries have gone.
+const PACKED_BYTES_MAX: usize = 256 << 10;
 
 /// A value that was written concurrently with other values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,8 +108,12 @@ pub struct Ledger {
     entries: VecDeque<(u64, Entry)>,
     next: u64,
     bytes: usize,
-    /// The numbers of the entries, by dot and field. They prevent duplicate entries.
-    known: BTreeMap<(String, String), u64>,
+    /// The numbers of the entries, by their [`hash`]. They prevent duplicate entries.
+    known: BTreeMap<u128, u64>,
+    /// The numbers in the keys of the rows, in order.
+    rows: VecDeque<u64>,
+    /// The number of the newest entries that have no row yet.
+    unsaved: usize,
     /// The number of the newest entries that `overruled` does not include yet.
     uncounted: usize,
     overruled: u64,
@@ -124,24 +137,49 @@ impl Ledger {
 
     /// True if this write to this field is recorded.
     pub fn knows(&self, dot: &str, field: &str) -> bool {
-        self.known.contains_key(&(dot.to_owned(), field.to_owned()))
+        self.known.contains_key(&hash(dot, field))
     }
 
     /// Adds an entry, unless the ledger already has it.
-    pub fn enter(&mut self, entry: Entry, rows: &mut Rows) {
-        if self.knows(&entry.dot, &entry.field) {
-            return;
+    pub fn enter(&mut self, entry: Entry) {
+        if !self.knows(&entry.dot, &entry.field) {
+            self.keep(self.next, entry);
+            self.unsaved += 1;
+            self.uncounted += 1;
         }
-        let number = self.next;
-        rows.put.push((key(number), encode(&entry)));
-        self.keep(number, entry);
-        self.uncounted += 1;
-        while self.entries.len() > ENTRIES_MAX || self.bytes > BYTES_MAX {
-            let Some((number, oldest)) = self.entries.pop_front() else { break };
-            self.bytes -= oldest.value.len();
-            self.known.remove(&(oldest.dot, oldest.field));
-            rows.remove.push(key(number));
+    }
+
+    /// True if [`Ledger::take_rows`] has work.
+    pub fn has_unsaved(&self) -> bool {
+        self.unsaved > 0
+    }
+
+    /// The changes of the rows since the last call. Without `may_pack`, version 0.3 can read the rows.
+    pub fn take_rows(&mut self, may_pack: bool) -> Rows {
+        let mut rows = Rows::default();
+        if !self.has_unsaved() {
+            return rows;
         }
+        let oldest = self.entries.front().map_or(self.next, |(number, _)| *number);
+        let gone = self.rows.partition_point(|last| *last < oldest);
+        rows.remove.extend(self.rows.drain(..gone).map(key));
+        let saved = self.entries.len().saturating_sub(std::mem::take(&mut self.unsaved));
+        let new = Vec::from_iter(self.entries.range(saved..).map(|(number, entry)| (*number, entry)));
+        let mut put = |last: u64, row: Vec<u8>| {
+            self.rows.push_back(last);
+            rows.put.push((key(last), row));
+        };
+        for entries in new.chunks(PACKED_ENTRIES_MAX) {
+            if let [_, .., (last, _)] = entries
+                && may_pack
+                && let Some(row) = pack(entries)
+            {
+                put(*last, row);
+            } else {
+                entries.iter().for_each(|(number, entry)| put(*number, encode(entry)));
+            }
+        }
+        rows
     }
 
     /// Counts the new entries. Call it after all values of a register are entered, because they may be equal.
@@ -160,12 +198,16 @@ impl Ledger {
     pub fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), DecodeError> {
         let number = key.strip_prefix(PREFIX).and_then(|number| number.try_into().ok()).map(u64::from_be_bytes);
         let number = number.ok_or(DecodeError::Bounds("a key of the ledger"))?;
-        let entry = match row.split_first() {
-            Some((&FORMAT_VERSION, entry)) => decode_serde(entry)?,
+        let entries: Vec<Entry> = match row.split_first() {
+            Some((&FORMAT_VERSION, entry)) => vec![decode_serde(entry)?],
+            Some((&PACKED, entries)) => unpack(entries)?,
             Some((version, _)) => return Err(DecodeError::Version(*version)),
             None => return Err(DecodeError::Truncated),
         };
-        self.keep(number, entry);
+        let first = number.checked_add(1).and_then(|next| next.checked_sub(entries.len() as u64));
+        let first = first.ok_or(DecodeError::Bounds("a key of the ledger"))?;
+        (first..=number).zip(entries).for_each(|(number, entry)| self.keep(number, entry));
+        self.rows.push_back(number);
         Ok(())
     }
 
@@ -176,7 +218,7 @@ impl Ledger {
 
     /// Returns the outcome for a value, and a description of the outcome.
     pub fn outcome(&self, entry: &Entry) -> (LedgerOutcome, String) {
-        let of_winner = |winner: &String| self.get(*self.known.get(&(winner.clone(), entry.field.clone()))?);
+        let of_winner = |winner: &String| self.get(*self.known.get(&hash(winner, &entry.field))?);
         match (entry.outcome(), entry.winner.as_ref()) {
             ((LedgerOutcome::Overruled, _), Some(winner))
                 if of_winner(winner).is_some_and(|other| other.value == entry.value) =>
@@ -196,8 +238,13 @@ impl Ledger {
     fn keep(&mut self, number: u64, entry: Entry) {
         self.next = number + 1;
         self.bytes += entry.value.len();
-        self.known.insert((entry.dot.clone(), entry.field.clone()), number);
+        self.known.insert(hash(&entry.dot, &entry.field), number);
         self.entries.push_back((number, entry));
+        while self.entries.len() > ENTRIES_MAX || self.bytes > BYTES_MAX {
+            let Some((_, oldest)) = self.entries.pop_front() else { break };
+            self.bytes -= oldest.value.len();
+            self.known.remove(&hash(&oldest.dot, &oldest.field));
+        }
     }
 }
 
@@ -214,6 +261,29 @@ fn encode(entry: &Entry) -> Vec<u8> {
     let mut row = vec![FORMAT_VERSION];
     row.extend(encode_serde(entry));
     row
+}
+
+/// One row for all entries. `None` if they are too large.
+fn pack(entries: &[(u64, &Entry)]) -> Option<Vec<u8>> {
+    let raw = encode_serde(&Vec::from_iter(entries.iter().map(|(_, entry)| *entry)));
+    (raw.len() <= PACKED_BYTES_MAX).then(|| {
+        let mut row = Writer::new();
+        row.u8(PACKED);
+        row.varint(raw.len() as u64);
+        row.raw(&lz4_flex::block::compress(&raw));
+        row.bytes
+    })
+}
+
+fn unpack(bytes: &[u8]) -> Result<Vec<Entry>, DecodeError> {
+    let (mut reader, damaged) = (Reader::new(bytes), || DecodeError::Bounds("a row of the ledger"));
+    let len = usize::try_from(reader.varint()?).ok().filter(|len| *len <= PACKED_BYTES_MAX).ok_or_else(damaged)?;
+    decode_serde(&lz4_flex::block::decompress(reader.rest(), len).map_err(|_| damaged())?)
+}
+
+/// Names a write to a field. The texts themselves are slow to compare, because dots differ only in their last digits.
+fn hash(dot: &str, field: &str) -> u128 {
+    xxh3_128_with_seed(dot.as_bytes(), xxh3_64(field.as_bytes()))
 }
 
 #[cfg(test)]
@@ -236,10 +306,11 @@ mod tests {
 
     #[test]
     fn a_value_is_entered_once_and_read_back_as_it_was() {
-        let (mut ledger, mut rows) = (Ledger::default(), Rows::default());
-        ledger.enter(entry(1, "\"a\""), &mut rows);
-        ledger.enter(entry(1, "\"a\""), &mut rows);
-        ledger.enter(entry(7, "\"b\""), &mut rows);
+        let mut ledger = Ledger::default();
+        ledger.enter(entry(1, "\"a\""));
+        ledger.enter(entry(1, "\"a\""));
+        ledger.enter(entry(7, "\"b\""));
+        let rows = ledger.take_rows(false);
         assert_eq!((ledger.len(), rows.put.len()), (2, 2));
         let mut read = Ledger::default();
         rows.put.iter().for_each(|(key, row)| read.load(key, row).unwrap());
@@ -276,9 +347,9 @@ mod tests {
 
     #[test]
     fn a_value_equal_to_the_winner_does_not_count_as_overruled() {
-        let (mut ledger, mut rows) = (Ledger::default(), Rows::default());
+        let mut ledger = Ledger::default();
         for (n, value) in [(1, "\"a\""), (2, "\"b\""), (7, "\"a\"")] {
-            ledger.enter(entry(n, value), &mut rows);
+            ledger.enter(entry(n, value));
         }
         let outcome = |number| ledger.get(number).map(|entry| ledger.outcome(entry));
         assert_eq!(outcome(0), Some((LedgerOutcome::Stood, "stood: r:7 has the same value".to_owned())));
@@ -290,12 +361,40 @@ mod tests {
 
     #[test]
     fn a_full_ledger_removes_its_oldest_entries_and_their_rows() {
-        let (mut ledger, mut rows) = (Ledger::default(), Rows::default());
+        let mut ledger = Ledger::default();
         let long = "x".repeat(BYTES_MAX / 4);
-        (1..=6).for_each(|n| ledger.enter(entry(n, &long), &mut rows));
+        (1..=2).for_each(|n| ledger.enter(entry(n, &long)));
+        assert_eq!(ledger.take_rows(true).put.len(), 2, "large entries share no row");
+        (3..=6).for_each(|n| ledger.enter(entry(n, &long)));
         assert_eq!(ledger.len(), 4);
-        assert_eq!(rows.remove, [key(0), key(1)]);
+        assert_eq!(ledger.take_rows(true).remove, [key(0), key(1)]);
         assert!(ledger.bytes() <= BYTES_MAX);
         assert_eq!((ledger.get(1), ledger.get(2).map(|entry| entry.at_ms)), (None, Some(3)));
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn entries_share_a_row_that_stays_until_the_last_of_them_has_gone() {
+        let (mut ledger, mut disk) = (Ledger::default(), BTreeMap::<Vec<u8>, Vec<u8>>::new());
+        let mut save = |ledger: &mut Ledger, numbers: std::ops::Range<usize>| {
+            numbers.for_each(|n| ledger.enter(entry(n as u64, "1")));
+            let Rows { put, remove } = ledger.take_rows(true);
+            disk.extend(put);
+            remove.iter().for_each(|key| assert!(disk.remove(key).is_some()));
+            disk.clone()
+        };
+        let full = save(&mut ledger, 0..ENTRIES_MAX);
+        assert_eq!(full.len(), ENTRIES_MAX / PACKED_ENTRIES_MAX);
+        let (first, row) = full.first_key_value().unwrap();
+        assert!(Ledger::default().load(first, &row[..row.len() / 2]).is_err());
+        assert!(Ledger::default().load(&key(0), row).is_err());
+
+        let last = ENTRIES_MAX + PACKED_ENTRIES_MAX - 1;
+        let rows = save(&mut ledger, ENTRIES_MAX..last);
+        assert!(rows.contains_key(first));
+        let mut read = Ledger::default();
+        rows.iter().for_each(|(key, row)| read.load(key, row).unwrap());
+        assert!(read.iter().eq(ledger.iter()) && !read.knows("r:0", "state"));
+        assert!(!save(&mut read, last..last + 1).contains_key(first));
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Most changes affect few documents, which are checked in the same step. A catch-up or a new policy can affect a
 //! hundred thousand documents. They are checked in portions, between other inputs. Reads are still correct in the
-//! meantime, because a read resolves the conflicts of a waiting document itself. Only the list of conflicts is out of
-//! date.
+//! meantime, because a read resolves the conflicts of a waiting document itself. Only the list of conflicts and the
+//! ledger are out of date.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -33,6 +33,9 @@ use crate::engine::{Event, Mutant, Now};
 const STEPS_PER_BYTE: u64 = 2;
 /// The steps of expressions count this many times in a portion, which so ends after about 6 ms of them.
 const EXPRESSION_WEIGHT: u64 = 8;
+/// The cost of a conflict that begins or ends, and of an entry in the ledger. A portion so has about 140 new conflicts
+/// of two values, however many fields of a document have one.
+const RECORD_STEPS: u64 = STEPS_MAX / 512;
 /// A start gives a collection its [share](Pace) this many times for the documents with siblings: about three seconds.
 /// The audit records the settled conflicts of further documents a second time.
 const SHARES_AT_START: usize = 64;
@@ -72,13 +75,18 @@ impl Conflicts {
             }
             self.note_due(collection, cx);
         }
+        // This runs after each write, and most writes have no siblings.
+        if !self.unrecorded.is_empty() || !self.noted.siblings.is_empty() {
+            self.record_replaced(changed, cx);
+            self.defer_siblings(&due, cx.state);
+        }
         if !due.is_empty() {
             self.detect_in_due(due, cx);
         }
         self.list_counts(cx);
         self.copy_again(changed, cx);
         self.record_siblings(cx);
-        self.ledger.count_overruled();
+        self.finish_entries(cx);
     }
 
     /// Checks one portion of these documents. The others wait.
@@ -130,6 +138,9 @@ impl Conflicts {
         let contested: Vec<Arc<str>> = cx.state.contested_from(Bound::Unbounded).chain(with_strays).cloned().collect();
         self.waiting.extend(contested);
         self.waiting.extend(cx.state.sift_leftovers(Deleted::BeforeStart));
+        // The previous process may have ended before it had recorded all siblings.
+        self.read_changes(cx.state);
+        self.defer_siblings(&BTreeSet::new(), cx.state);
         for _ in 0..SHARES_AT_START {
             self.detect_as_recorded(cx);
         }
@@ -189,6 +200,7 @@ impl Conflicts {
             }
         }
         self.list_counts(cx);
+        self.finish_entries(cx);
         self.forget_reshaped_if_done(cx);
         // The new policy or schema changed the values that clients read.
         if !read_anew.is_empty() {
@@ -235,12 +247,13 @@ impl Conflicts {
             cx.state.touch_named(name);
         }
         let difference = self.put_within(name, detection);
+        let begun = difference.found.iter().filter(|(_, earlier)| earlier.is_none()).count();
+        let changes = begun + difference.ended.len();
         self.report_within(difference, cx);
         if self.reader(cx).has_unnoted_siblings(name) {
             self.record_unnoted_siblings(name, cx);
-            self.ledger.count_overruled();
         }
-        steps
+        steps + RECORD_STEPS * (changes + self.record_deferred(name, cx)) as u64
     }
 
     fn report_within(&mut self, difference: Difference, cx: &mut Context<'_>) {

@@ -9,6 +9,7 @@ use super::across::Copying;
 use super::noted::Noted;
 use super::pace::Pace;
 use super::scans::Scans;
+use super::siblings::Unrecorded;
 use super::violations::Violations;
 use crate::conflict::detector::Settlement;
 use crate::conflict::{Conflict, Status, knowledge};
@@ -59,7 +60,8 @@ pub struct Conflicts {
     pub(super) escalated_ms: u64,
     pub(super) noted: Noted,
     pub(super) ledger: Ledger,
-    pub(super) rows: Rows,
+    /// The siblings that enter the ledger when their document is checked. Between two steps, all these documents wait.
+    pub(super) unrecorded: BTreeMap<Arc<str>, Unrecorded>,
     pub(super) findings: VecDeque<Finding>,
 }
 
@@ -143,8 +145,8 @@ impl Conflicts {
     }
 
     /// Adds the changed rows of the ledger.
-    pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) {
-        let Rows { put, remove } = std::mem::take(&mut self.rows);
+    pub(in crate::engine) fn take_rows(&mut self, is_gate_open: bool, rows: &mut WriteBatch) {
+        let Rows { put, remove } = self.ledger.take_rows(is_gate_open);
         put.into_iter().for_each(|(key, row)| rows.put(Tree::History, key, row));
         remove.into_iter().for_each(|key| rows.remove(Tree::History, key));
     }
@@ -205,7 +207,7 @@ impl Conflicts {
         self.within.get(document).map_or(&[], |detection| &detection.conflicts)
     }
 
-    /// Returns true if documents still wait to be checked. Then the list is not up to date.
+    /// Returns true if documents still wait to be checked. Then the list and the ledger are not up to date.
     pub fn is_behind(&self) -> bool {
         !self.waiting.is_empty() || !self.scans.is_empty()
     }

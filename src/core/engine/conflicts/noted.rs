@@ -12,7 +12,7 @@ pub(super) struct Noted {
     position: u64,
     /// The documents whose last check no longer holds.
     pub stale: Vec<Arc<str>>,
-    /// The entries that became siblings, and are not in the ledger yet.
+    /// The entries that became siblings, and are neither deferred nor in the ledger yet.
     pub siblings: Vec<NewSibling>,
     /// The documents and fields in which an edit of a text may have lost against a removal.
     pub edited_fields: BTreeSet<(Arc<str>, Box<str>)>,

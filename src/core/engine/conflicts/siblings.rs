@@ -1,5 +1,10 @@
 //! Records concurrent values in the ledger.
+//!
+//! The siblings of a document enter the ledger when the document is checked. So a heal fills the ledger in portions,
+//! and each entry names the winner that the resolver has chosen. A crash in between loses no value, because a start
+//! finds all siblings in the state again. A sibling that leaves the state is recorded at once, for the same commit.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value as Json;
@@ -12,17 +17,64 @@ use crate::crdt::{FieldKind, Live, Value, map};
 use crate::document::address::collection_of;
 use crate::document::collections::{MAILBOXES, REPEATS};
 use crate::document::view::print_dot;
-use crate::document::{CellKey, EntryRef, Sibling, leftovers, path, reading};
-use crate::engine::state::NewSibling;
+use crate::document::{CellKey, Document, EntryRef, Sibling, leftovers, path, reading};
+use crate::engine::state::{NewSibling, State};
 use crate::engine::{Mutant, Now};
 use crate::history::ledger::Entry;
 
 /// The rule in the ledger for an edit that lost against a removal.
 const REMOVED: &str = "removed";
 
+/// The siblings of one document that wait for its check.
+#[derive(Debug)]
+pub(super) struct Unrecorded {
+    /// The last version that had all of them. It shares its pages with the state.
+    document: Document,
+    siblings: Vec<NewSibling>,
+}
+
 impl Conflicts {
-    /// Records new concurrent values in the ledger.
-    pub(super) fn record_siblings(&mut self, cx: &mut Context<'_>) {
+    /// Puts the new siblings of the documents that are `due` or waiting aside until their check.
+    pub(super) fn defer_siblings(&mut self, due: &BTreeSet<Arc<str>>, state: &State) {
+        for sibling in std::mem::take(&mut self.noted.siblings) {
+            let name = &sibling.document;
+            // Readers of these collections use all concurrent values. So no value is overruled. Listing them would
+            // flood the ledger.
+            if [MAILBOXES, REPEATS, DISPUTES].contains(&collection_of(name)) {
+                continue;
+            }
+            let will_be_checked = (due.contains(name) || self.waiting.contains(name)) && state.is_visible(name);
+            match state.document(name).filter(|document| will_be_checked && sibling.competes_in(document)) {
+                Some(document) => {
+                    let new = || Unrecorded { document: document.clone(), siblings: Vec::with_capacity(2) };
+                    self.unrecorded.entry(name.clone()).or_insert_with(new).siblings.push(sibling);
+                }
+                None => self.noted.siblings.push(sibling),
+            }
+        }
+    }
+
+    /// Records the deferred siblings of each changed document that has lost one of them.
+    pub(super) fn record_replaced(&mut self, changed: &[Arc<str>], cx: &Context<'_>) {
+        for name in changed {
+            let Some(unrecorded) = self.unrecorded.get_mut(name) else { continue };
+            let has_all = |document: &&Document| unrecorded.siblings.iter().all(|it| it.competes_in(document));
+            match cx.state.document(name).filter(|_| cx.state.is_visible(name)).filter(has_all) {
+                Some(document) => unrecorded.document = document.clone(),
+                None => _ = self.record_deferred(name, cx),
+            }
+        }
+    }
+
+    /// Records the deferred siblings of a document. Returns their number.
+    pub(super) fn record_deferred(&mut self, name: &str, cx: &Context<'_>) -> usize {
+        let Some(Unrecorded { document, siblings }) = self.unrecorded.remove(name) else { return 0 };
+        siblings.iter().for_each(|sibling| self.enter_sibling(sibling, Some(&document), cx));
+        siblings.len()
+    }
+
+    /// Records the new concurrent values that were not deferred.
+    pub(super) fn record_siblings(&mut self, cx: &Context<'_>) {
         if !self.noted.edited_fields.is_empty() {
             std::mem::take(&mut self.noted.edited_fields)
                 .iter()
@@ -31,53 +83,54 @@ impl Conflicts {
         if self.noted.siblings.is_empty() && self.noted.mixed.is_empty() {
             return;
         }
-        let mut siblings = std::mem::take(&mut self.noted.siblings);
-        // Readers of these collections use all concurrent values. So no value is overruled. Listing them would flood
-        // the ledger.
-        siblings.retain(|sibling| ![MAILBOXES, REPEATS, DISPUTES].contains(&collection_of(&sibling.document)));
-        let with_registers = |name: Arc<str>| cx.state.mixed_registers(&name).map(|registers| (name, registers));
-        let mixed = Vec::from_iter(std::mem::take(&mut self.noted.mixed).into_iter().filter_map(with_registers));
-        if siblings.is_empty() && mixed.is_empty() {
+        for name in std::mem::take(&mut self.noted.mixed) {
+            if let Some(registers) = cx.state.mixed_registers(&name) {
+                self.enter_mixed(&name, &registers, cx);
+            }
+        }
+        for sibling in std::mem::take(&mut self.noted.siblings) {
+            self.enter_sibling(&sibling, cx.state.document(&sibling.document), cx);
+        }
+    }
+
+    /// Call this at the end of a step that may have added entries to the ledger.
+    pub(super) fn finish_entries(&mut self, cx: &mut Context<'_>) {
+        if self.ledger.has_unsaved() {
+            self.ledger.count_overruled();
+            cx.out.commit.touch();
+        }
+    }
+
+    fn enter_sibling(&mut self, sibling: &NewSibling, document: Option<&Document>, cx: &Context<'_>) {
+        if cx.config.planted(Mutant::LedgerForgets) && sibling.dot.seq().is_multiple_of(2) {
             return;
         }
-        for (document, registers) in mixed {
-            self.enter_mixed(&document, &registers, cx);
+        if let Some(kind) = CellKey::decode(&sibling.key).and_then(|key| FieldKind::from_tag(key.tag)) {
+            self.findings.push_back(Finding::Merged(kind));
         }
-        for sibling in siblings {
-            if cx.config.planted(Mutant::LedgerForgets) && sibling.dot.seq().is_multiple_of(2) {
-                continue;
-            }
-            if let Some(kind) = CellKey::decode(&sibling.key).and_then(|key| FieldKind::from_tag(key.tag)) {
-                self.findings.push_back(Finding::Merged(kind));
-            }
-            if let Some(entry) = self.reader(cx).entry_of(&sibling, cx.now) {
-                self.ledger.enter(entry, &mut self.rows);
-            }
+        if let Some(entry) = self.reader(cx).entry_of(sibling, document, cx.now) {
+            self.ledger.enter(entry);
         }
-        cx.out.commit.touch();
     }
 
     /// See [`Documents::has_unnoted_siblings`].
-    pub(super) fn record_unnoted_siblings(&mut self, name: &Arc<str>, cx: &mut Context<'_>) {
+    pub(super) fn record_unnoted_siblings(&mut self, name: &Arc<str>, cx: &Context<'_>) {
         let schema = cx.schemas.of(collection_of(name)).0.clone();
         let Some(document) = cx.state.document(name).cloned() else { return };
-        let (gathered, rows) = (schema.gather(&document), self.rows.put.len());
+        let gathered = schema.gather(&document);
         let cells = schema.strays(&document).filter_map(|(key, _)| gathered.cell(&key));
         for sibling in cells.flat_map(|cell| NewSibling::all_of(name, cell)) {
-            if let Some(entry) = self.reader(cx).entry_of(&sibling, cx.now) {
-                self.ledger.enter(entry, &mut self.rows);
+            if let Some(entry) = self.reader(cx).entry_of(&sibling, Some(&document), cx.now) {
+                self.ledger.enter(entry);
             }
         }
         let listed = self.of(name).iter().filter_map(|conflict| conflict.field.as_deref());
         let registers: Vec<Box<str>> = listed.map(Box::from).collect();
         self.enter_mixed(name, &registers, cx);
-        if self.rows.put.len() > rows {
-            cx.out.commit.touch();
-        }
     }
 
     /// Records the edits of a `text` or `json` field that lost against its removal.
-    fn enter_edits(&mut self, name: &str, field: &str, cx: &mut Context<'_>) {
+    fn enter_edits(&mut self, name: &str, field: &str, cx: &Context<'_>) {
         let (schema, replica_table) = (cx.schemas.of(collection_of(name)).0, cx.state.replica_table());
         let Some(document) = cx.state.document(name).map(|document| schema.gather(document)) else { return };
         let seen = reading::cells(&document, schema.names(field).next().unwrap_or(field), replica_table);
@@ -95,15 +148,12 @@ impl Conflicts {
             policy: None,
         };
         let entries: Vec<Entry> = generations::overruled_edits(&seen, is_new).into_iter().map(entry).collect();
-        for entry in entries {
-            self.ledger.enter(entry, &mut self.rows);
-            cx.out.commit.touch();
-        }
+        entries.into_iter().for_each(|entry| self.ledger.enter(entry));
     }
 
     /// Records the values of registers that have several types. Each type contributes one value. This value has the dot
     /// of the newest entry of that type.
-    fn enter_mixed(&mut self, name: &str, registers: &[Box<str>], cx: &mut Context<'_>) {
+    fn enter_mixed(&mut self, name: &str, registers: &[Box<str>], cx: &Context<'_>) {
         let Some(view) = cx.state.document(name).and_then(|document| self.reader(cx).show(name, document)) else {
             return;
         };
@@ -129,7 +179,7 @@ impl Conflicts {
                     rule: conflict.as_ref().and_then(|conflict| conflict.resolver).unwrap_or("contested").to_owned(),
                     policy: conflict.as_ref().and_then(|conflict| conflict.policy.clone()),
                 };
-                self.ledger.enter(entry, &mut self.rows);
+                self.ledger.enter(entry);
             }
         }
     }
@@ -155,7 +205,8 @@ impl<'a> Documents<'a> {
         names.iter().any(|name| self.conflicts.ledger.knows(dot, name))
     }
 
-    fn entry_of(&self, sibling: &NewSibling, now: Now) -> Option<Entry> {
+    /// `document` is the version that decides which value has won.
+    fn entry_of(&self, sibling: &NewSibling, document: Option<&Document>, now: Now) -> Option<Entry> {
         let replica_table = self.state.replica_table();
         let key = CellKey::decode(&sibling.key)?;
         let name = self.schemas.of(collection_of(&sibling.document)).0.current_name(key.field);
@@ -171,7 +222,7 @@ impl<'a> Documents<'a> {
             return None;
         }
         let value = match kind {
-            FieldKind::Json => self.overruled_json(&sibling.document, &field, &dot)?,
+            FieldKind::Json => self.overruled_json(&sibling.document, document?, &field, &dot)?,
             _ => Value::decode(&sibling.value).map_or(Json::Null, Value::into_json),
         };
         let conflict =
@@ -182,7 +233,10 @@ impl<'a> Documents<'a> {
                 let rule = conflict.resolver.unwrap_or("contested").to_owned();
                 (shown.map(|sibling| sibling.dot.clone()), rule, conflict.policy.clone())
             }
-            None => (self.winner(sibling, kind).map(|dot| print_dot(dot, replica_table)), kind.name().to_owned(), None),
+            None => {
+                let winner = document.and_then(|document| self.winner(sibling, document, kind));
+                (winner.map(|dot| print_dot(dot, replica_table)), kind.name().to_owned(), None)
+            }
         };
         Some(Entry {
             document: sibling.document.to_string(),
@@ -198,15 +252,15 @@ impl<'a> Documents<'a> {
     }
 
     /// The JSON value that the write `dot` stored. `None` if the merged value has all its changes.
-    fn overruled_json(&self, document: &str, field: &str, dot: &str) -> Option<Json> {
-        let view = self.view(document)?;
+    fn overruled_json(&self, name: &str, document: &Document, field: &str, dot: &str) -> Option<Json> {
+        let view = self.show(name, document)?;
         let version = view.siblings.get(field)?.iter().find(|sibling| sibling.dot == dot)?;
         (!view.has_merged(field, version)).then(|| version.value.clone())
     }
 
-    /// The entry that a register of this kind shows now.
-    fn winner(&self, sibling: &NewSibling, kind: FieldKind) -> Option<Dot> {
-        let (document, key) = (self.state.document(&sibling.document)?, CellKey::decode(&sibling.key)?);
+    /// The entry that a register of this kind shows.
+    fn winner(&self, sibling: &NewSibling, document: &Document, kind: FieldKind) -> Option<Dot> {
+        let key = CellKey::decode(&sibling.key)?;
         let names = self.schemas.of(collection_of(&sibling.document)).0.names(key.field);
         let cells = names.filter_map(|field| document.cell(&CellKey { field, ..key }.encode()));
         let rank = |entry: &EntryRef<'_>| (entry.at, *self.state.replica_table().id(entry.dot.slot()), entry.dot.seq());

@@ -16,15 +16,29 @@ fn policy(world: &mut TestCluster, rules: Json) {
     world.settle();
 }
 
-/// During a partition, both sides write the state of `n` VMs. The node that writes "running" writes last.
+/// Like [`heal_contested`], and waits until all conflicts are listed.
 fn contested(world: &mut TestCluster, n: usize) {
+    heal_contested(world, n);
+    world.settle();
+}
+
+/// During a partition, both sides write the state of `n` VMs. The node that writes "running" writes last.
+fn heal_contested(world: &mut TestCluster, n: usize) {
     let vm = |n: usize| format!("vms/{n}");
     world.partition(&[0], &[1]);
     (0..n).for_each(|n| world.put(0, &vm(n), json!({ "power_state": "stopped" })));
     world.pass(10);
     (0..n).for_each(|n| world.put(1, &vm(n), json!({ "power_state": "running" })));
     world.heal();
-    world.settle();
+}
+
+/// The values of a document in the ledger of node 0, in alphabetical order.
+fn outcomes<'a>(world: &'a TestCluster, name: &str) -> Vec<(&'a str, LedgerOutcome)> {
+    let ledger = world.replica(0).conflicts().ledger();
+    let entries = ledger.iter().map(|(_, entry)| entry).filter(|entry| entry.document == name);
+    let mut all = Vec::from_iter(entries.map(|entry| (entry.value.trim_matches('"'), ledger.outcome(entry).0)));
+    all.sort_by_key(|(value, _)| *value);
+    all
 }
 
 fn listed(world: &TestCluster, node: usize) -> Vec<Conflict> {
@@ -134,6 +148,32 @@ fn a_waiting_document_is_checked_in_its_latest_state() {
     assert!(world.replica(1).conflicts().of("vms/599").is_empty(), "the write replaces both siblings");
     assert_eq!(listed(&world, 0), listed(&world, 1));
     assert_eq!(listed(&world, 0).len(), 599);
+}
+
+#[test]
+fn the_ledger_names_the_choice_of_the_resolver_also_for_documents_that_had_to_wait() {
+    let mut world = TestCluster::new(2);
+    policy(&mut world, json!([{ "name": "r", "resolver": "priority", "order": ["stopped"] }]));
+    contested(&mut world, 600);
+    let expected = [("running", LedgerOutcome::Overruled), ("stopped", LedgerOutcome::Stood)];
+    (0..600).for_each(|n| assert_eq!(outcomes(&world, &format!("vms/{n}")), expected, "vms/{n}"));
+}
+
+#[test]
+fn a_crash_during_a_heal_keeps_no_value_out_of_the_ledger_even_if_it_was_replaced() {
+    for flush_ms in [0, 60_000] {
+        let limits = Limits { flush_ms, visited_at_once: usize::MAX, ..Limits::default() };
+        let mut world = TestCluster::with_limits(2, limits);
+        heal_contested(&mut world, 600);
+        world.drain_wires();
+        assert!(world.replica(0).conflicts().is_waiting("vms/99") && outcomes(&world, "vms/99").is_empty());
+        world.set(0, "vms/99", "power_state", "paused");
+        world.write(0, "vms/98", Write::Delete);
+        world.set(0, "vms/97", "note", "both values stay");
+        world.restart(0, None);
+        let expected = [("running", LedgerOutcome::Stood), ("stopped", LedgerOutcome::Overruled)];
+        (0..600).for_each(|n| assert_eq!(outcomes(&world, &format!("vms/{n}")), expected, "vms/{n}, {flush_ms} ms"));
+    }
 }
 
 #[test]

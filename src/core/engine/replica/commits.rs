@@ -4,6 +4,7 @@ use super::lend;
 use crate::clock::Clock;
 use crate::engine::disk::persistence::{FlushInfo, Persistence, Waiting};
 use crate::engine::members::MembershipView;
+use crate::engine::members::gate::FEATURE_LEVEL;
 use crate::engine::members::link::report_durable;
 use crate::engine::rows::persist::WriteBatch;
 use crate::engine::state::State;
@@ -58,7 +59,8 @@ impl Replica {
             return;
         }
         let mut rows = WriteBatch::default();
-        self.conflicts.take_rows(&mut rows);
+        let is_gate_open = self.membership.members().is_gate_open(FEATURE_LEVEL);
+        self.conflicts.take_rows(is_gate_open, &mut rows);
         self.audit.take_rows(&mut rows);
         self.fences.take_rows(&mut rows);
         self.membership.take_rows(&mut rows);

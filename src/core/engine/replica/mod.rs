@@ -331,6 +331,8 @@ impl Replica {
         } else if self.collector.has_work(&self.state) {
             self.collector.step(&mut lend!(data, self, now));
         }
+        // A check must know of the siblings that the steps above have brought, because it records them.
+        self.emit_changes(now);
         self.detect(now, Conflicts::detect_in_waiting);
         self.indexes.index_backlog(&mut lend!(indexes, self));
         self.detect(now, Conflicts::detect_across_if_due);

@@ -34,6 +34,11 @@ impl NewSibling {
         });
         siblings.collect()
     }
+
+    /// True if the value is in this version of its document, and still competes with another one.
+    pub fn competes_in(&self, document: &Document) -> bool {
+        document.cell(&self.key).is_some_and(|cell| competes(cell) && cell.valued().any(|entry| entry.dot == self.dot))
+    }
 }
 
 /// The state of one document's conflicts. It is packed, because each document has one.

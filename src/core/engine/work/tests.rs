@@ -20,6 +20,8 @@ struct Meter {
     most: usize,
     /// The most visits in each part of the story.
     parts: Vec<(&'static str, usize)>,
+    /// The most conflicts and overruled values that one step has recorded. The last step of a catch-up counts too.
+    most_records: u64,
 }
 
 impl Meter {
@@ -27,14 +29,22 @@ impl Meter {
         // The test cluster completes a commit within the step. So the flushes must be small.
         let limits =
             Limits { flush_ms: 0, visited_at_once: 128, chunk_bytes: 1_024, chunks_unacked: 4, ..Limits::default() };
-        Self { world: TestCluster::with_limits(1, limits), most: 0, parts: Vec::new() }
+        Self::of(TestCluster::with_limits(1, limits))
     }
 
-    /// The last step of a catch-up does not count.
+    fn of(world: TestCluster) -> Self {
+        Self { world, most: 0, parts: Vec::new(), most_records: 0 }
+    }
+
+    /// The visits in the last step of a catch-up do not count.
     fn step<T>(&mut self, node: usize, step: impl FnOnce(&mut TestCluster) -> T) -> T {
         let pulled = |world: &TestCluster| world.replica(node).statistics().cells_pulled;
-        let (visits, before) = (VISITS.get(), pulled(&self.world));
+        let records = |world: &TestCluster| {
+            world.replica(node).statistics().conflicts_detected + world.replica(node).conflicts().ledger().overruled()
+        };
+        let (visits, before, recorded) = (VISITS.get(), pulled(&self.world), records(&self.world));
         let result = step(&mut self.world);
+        self.most_records = self.most_records.max(records(&self.world) - recorded);
         if pulled(&self.world) == before {
             self.most = self.most.max(VISITS.get() - visits);
         }
@@ -226,4 +236,40 @@ fn no_step_grows_with_the_state() {
     let (small, large) = (story(1_100), story(4_400));
     let grown = Vec::from_iter(small.iter().zip(&large).filter(|(small, large)| large.1 > 2 * small.1));
     assert!(grown.is_empty(), "{grown:?} of {large:?}");
+}
+
+/// Heals a partition in which both sides have written `size` documents. Returns the most visits of one step.
+fn heal(size: usize) -> usize {
+    let limits =
+        Limits { flush_ms: 0, visited_at_once: 512, chunk_bytes: 4_096, chunks_unacked: 4, ..Limits::default() };
+    let mut meter = Meter::of(TestCluster::with_limits(2, limits));
+    let schema = json!({ "fields": { "v": { "type": "contested", "resolver": "manual" } } });
+    meter.world.put(0, "schemas/things", json!({ "definition": schema }));
+    meter.world.settle();
+    meter.world.partition(&[0], &[1]);
+    meter.world.run(5_000);
+    (0..2).for_each(|node| meter.write_on(node, (0..size).map(name), &set(node)));
+    meter.end_part("partition");
+    meter.world.heal();
+    meter.run_until(1, TestCluster::agree);
+    // The other node has the same work, so only one does it.
+    for _ in 0..size / 50 {
+        meter.step(0, |world| world.input(0, Input::Tick));
+    }
+    let conflicts = meter.world.replica(0).conflicts();
+    assert_eq!((conflicts.undecided_len(), conflicts.ledger().overruled()), (size, size as u64));
+    assert!(meter.most_records <= 2 * limits.checked_at_once as u64, "{} records in one step", meter.most_records);
+    meter.most
+}
+
+#[test]
+fn a_heal_records_its_conflicts_in_portions() {
+    heal(1_000);
+}
+
+#[test]
+#[ignore = "slow"]
+fn no_step_grows_with_a_heal_of_100_000_conflicts() {
+    let (small, large) = (heal(4_000), heal(100_000));
+    assert!(large <= 2 * small, "{large} visits in one step, and {small} in a small heal");
 }

@@ -59,7 +59,8 @@ impl Conflicts {
         Ok(self.node.if_intact(|| conflict_with_sources(&self.node, id).map(|(conflict, _)| conflict))?)
     }
 
-    /// The concurrent values that this node saw, the newest first.
+    /// The concurrent values that this node saw, the newest first. After a large heal, they arrive step by step: see
+    /// [`Conflicts::wait_until_current`].
     pub fn ledger(&self, document: Option<&str>, before: Option<u64>, limit: usize) -> Vec<LedgerItem> {
         ledger_of(&self.node, |name| document.is_none_or(|document| name == document), before, limit)
     }
