@@ -19,7 +19,7 @@ macro_rules! named_enum {
             type Err = $crate::named::UnknownName;
 
             fn from_str(name: &str) -> Result<Self, Self::Err> {
-                $crate::named::find($what, name, &Self::ALL)
+                $crate::named::find($what, name, &Self::ALL, Self::name)
             }
         }
     };
@@ -68,13 +68,16 @@ pub struct UnknownName {
 }
 
 /// Finds the variant with this name.
-pub fn find<T: Copy + fmt::Display>(what: &'static str, name: &str, all: &[T]) -> Result<T, UnknownName> {
-    let names: Vec<String> = all.iter().map(T::to_string).collect();
-    let found = names.iter().position(|known| known == name);
-    found.map(|at| all[at]).ok_or_else(|| UnknownName {
+pub fn find<T: Copy>(
+    what: &'static str,
+    name: &str,
+    all: &[T],
+    name_of: fn(T) -> &'static str,
+) -> Result<T, UnknownName> {
+    all.iter().copied().find(|known| name_of(*known) == name).ok_or_else(|| UnknownName {
         what,
         name: name.chars().take(40).collect(),
-        known: names.join(", "),
+        known: Vec::from_iter(all.iter().copied().map(name_of)).join(", "),
     })
 }
 

@@ -123,7 +123,7 @@ impl FromStr for FieldKind {
     type Err = UnknownName;
 
     fn from_str(name: &str) -> Result<Self, UnknownName> {
-        find("field type", name, &Self::DECLARABLE)
+        find("field type", name, &Self::DECLARABLE, Self::name)
     }
 }
 

@@ -46,7 +46,7 @@ const NODES_MAX: usize = 16;
 
 impl Audit {
     pub(super) fn entry(&self, kind: Kind, now: Now) -> Entry {
-        Entry::new(kind, self.chain.node().to_string(), now.wall_ms)
+        Entry::new(kind, self.actor.clone(), now.wall_ms)
     }
 
     pub(super) fn record_detected(&mut self, conflict: &Conflict, cx: &mut Context<'_>) {

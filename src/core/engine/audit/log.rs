@@ -43,6 +43,8 @@ const MARK_RECORDS: u64 = 4_096;
 pub struct Audit {
     pub(super) keys: Arc<dyn Keys>,
     pub(super) chain: Chain,
+    /// This node's id as text. Most records name it, and base58 is slow to print.
+    pub(super) actor: String,
     /// This node's own rows by key, including the base row.
     pub(super) records: BTreeMap<Vec<u8>, Vec<u8>>,
     pub(super) bytes: usize,
@@ -126,6 +128,7 @@ impl Audit {
             imported_chains: ImportedChains::load(node, imported, check),
             recorded_conflicts,
             chain,
+            actor: node.to_string(),
             records,
             index,
             at_start,

@@ -237,9 +237,11 @@ impl Conflicts {
         let (field, key) = path::split(&register);
         let (field, key) = (field.into_owned(), key.map(str::to_owned));
         // A decision or a ledger row of version 0.2 has no quotes around a field with a dot.
-        let fields = self.node.read(&address)?.document.map(|resolved| resolved.view.fields).unwrap_or_default();
-        if key.is_some() && !fields.contains_key(&field) && fields.contains_key(&register) {
-            return Err(ResolveError::Ambiguous { document: document.to_owned(), path: register });
+        if key.is_some() {
+            let fields = self.node.read(&address)?.document.map(|resolved| resolved.view.fields).unwrap_or_default();
+            if !fields.contains_key(&field) && fields.contains_key(&register) {
+                return Err(ResolveError::Ambiguous { document: document.to_owned(), path: register });
+            }
         }
         let edits = match change {
             Change::Set(value) => schema.overrule(field, key, value),

@@ -6,7 +6,9 @@ use folkmoot_core::conflict::knowledge::{Pair, Statement, is_knowledge_conflict,
 use folkmoot_core::conflict::policy::To;
 use folkmoot_core::conflict::{Class, Conflict};
 use folkmoot_core::document::DocumentView;
+use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::rule::Severity;
+use folkmoot_core::engine::Replica;
 use folkmoot_fleet::knowledge::Item;
 use folkmoot_fleet::messages::{BODY_BYTES_MAX, OutgoingMessage, Priority, Recipient};
 use folkmoot_fleet::{agents, tasks, vms, workers};
@@ -19,6 +21,10 @@ use crate::fleet::knowledge;
 const NODES: &str = "folkmoot";
 /// This group gets each conflict that a policy escalates to `notify`.
 const OVERDUE_GROUP: &str = "conflicts";
+/// This field of any document names further receivers.
+const NOTIFY: &str = "notify";
+/// The collections whose documents have a holder or a source. See [`concerned`].
+const WITH_HOLDERS: [&str; 4] = [tasks::COLLECTION, vms::COLLECTION, workers::COLLECTION, knowledge::COLLECTION];
 /// The quoted texts and values of one message share this size. The rest of the body has room for names.
 const QUOTED_BYTES_MAX: usize = BODY_BYTES_MAX / 2;
 /// A conflict goes to at most this many mailboxes, and quotes at most this many values.
@@ -64,6 +70,18 @@ fn of_contradiction(conflict: &Conflict, about: &DataSources, view: &DocumentVie
     let sources: BTreeSet<&String> = items.iter().flat_map(|item| &item.sources).filter(|it| is_name(it)).collect();
     let to = |source: &String| OutgoingMessage { to: Recipient::One(source.clone()), ..outgoing.clone() };
     Some(sources.into_iter().take(RECIPIENTS_MAX).map(to).collect())
+}
+
+/// False if [`of_conflict`] has no reports. Most conflicts concern nobody, and this tells so without a view of the
+/// document.
+pub(super) fn may_have_reports(conflict: &Conflict, replica: &Replica) -> bool {
+    let collection = collection_of(&conflict.document);
+    conflict.escalated == Some(To::Notify)
+        || conflict.class == Class::Contradiction
+        || WITH_HOLDERS.contains(&collection)
+        // A declared field can have a default, or another name.
+        || replica.schemas().of(collection).0.field(NOTIFY).is_some()
+        || replica.state().document(&conflict.document).is_some_and(|it| it.cells_of(NOTIFY).next().is_some())
 }
 
 /// The reports of a conflict, one for each affected mailbox. `view` shows the conflict's document.
@@ -129,7 +147,7 @@ fn concerned(document: &str, view: &DocumentView) -> BTreeSet<(Option<String>, R
         _ => (None, Vec::new()),
     };
     let holders = holders.into_iter().filter(|name| is_name(name)).map(|name| (task.clone(), Recipient::One(name)));
-    holders.chain(names("notify").iter().map(|to| (None, to.as_str().into()))).collect()
+    holders.chain(names(NOTIFY).iter().map(|to| (None, to.as_str().into()))).collect()
 }
 
 fn is_name(name: &str) -> bool {

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::quoting::of_conflict;
+use super::quoting::{may_have_reports, of_conflict};
 use crate::WatchEvent;
 use crate::data::DataNode;
 use crate::data::conflicts::COLLECTION as NOTES;
@@ -120,10 +120,11 @@ fn delay(turn: u64, is_new: bool) -> Duration {
 }
 
 fn queue_report(node: &DataNode, reports: &Reports, conflict: String, is_new: bool) {
-    let turn = turn(&node.inner.replica.read());
-    if turn >= TURNS_MAX {
-        return;
-    }
+    let turn = {
+        let replica = node.inner.replica.read();
+        replica.conflicts().get(&conflict).is_some_and(|it| may_have_reports(it, &replica)).then(|| turn(&replica))
+    };
+    let Some(turn) = turn.filter(|turn| *turn < TURNS_MAX) else { return };
     let Waiting { reports: waiting, serial } = &mut *reports.waiting.lock();
     if waiting.len() >= WAITING_MAX {
         return tracing::debug!(conflict, "too many reports wait, so this node leaves one out");
