@@ -184,7 +184,9 @@ fn samples() -> Vec<Message<'static>> {
             pulse: Pulse { beat: Beat::Steady, cannot_write: false, votes: 0 },
         },
     ];
-    ballots(&replica).into_iter().map(Message::Ballot).chain(others).chain(of_protocol_2).collect()
+    let survey = BallotMessage::SurveyUnlessSame { survey: 2, version: 7, after: Some("a".into()), digest: u128::MAX };
+    let of_protocol_3 = [Message::Ballot(survey)];
+    ballots(&replica).into_iter().map(Message::Ballot).chain(others).chain(of_protocol_2).chain(of_protocol_3).collect()
 }
 
 fn ballots(replica: &ReplicaId) -> Vec<BallotMessage> {

@@ -124,6 +124,27 @@ fn a_survey_needs_a_majority_and_finds_decisions_that_this_voter_missed() {
 }
 
 #[test]
+fn voters_send_only_the_registers_that_differ_except_to_the_previous_version() {
+    let sent_bytes = |mut net: TestCluster| {
+        net.settle();
+        (0..100).for_each(|n| decide_host(&mut net, 0, &format!("vms/{n}"), "ash"));
+        net.settle();
+        let (before, asked) = (net.sent_bytes, net.nodes[0].replica.read_registers(net.now));
+        net.carry_out(0);
+        net.drain_wires();
+        let registers = net.nodes[0].events.iter().find_map(|event| match event {
+            Event::Answered { id, outcome: Ok(QuorumReply::Registers(registers)) } if *id == asked => Some(registers),
+            _ => None,
+        });
+        assert_eq!(registers.unwrap().keys().filter(|name| name.starts_with("guard/vms/")).count(), 100);
+        net.sent_bytes - before
+    };
+    // The ballot of one register has 48 bytes.
+    assert!(sent_bytes(TestCluster::new(3)) < 10 * 48);
+    assert!(sent_bytes(TestCluster::of_previous_level(3, Default::default())) > 100 * 48);
+}
+
+#[test]
 fn a_register_supplies_a_decision_that_the_document_lacks() {
     let mut net = settled(3);
     net.put(0, "vms/1", json!({}));

@@ -256,7 +256,10 @@ impl Consensus {
                 self.on_listed(Voter { node: peer, store }, version, after, registers, cx);
             }
             BallotMessage::Survey { survey, version, after } => {
-                self.on_survey(peer, survey, version, after.as_deref(), cx);
+                self.on_survey(peer, survey, version, after.as_deref(), None, cx);
+            }
+            BallotMessage::SurveyUnlessSame { survey, version, after, digest } => {
+                self.on_survey(peer, survey, version, after.as_deref(), Some(digest), cx);
             }
             BallotMessage::Surveyed { survey, store, registers, next } => {
                 self.on_surveyed(Voter { node: peer, store }, QuorumRequestId(survey), registers, next, cx);

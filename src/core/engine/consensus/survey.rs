@@ -2,9 +2,14 @@
 //!
 //! A survey uses no ballot, so it disturbs no proposer. For each register it keeps the value with the highest ballot.
 //! That value includes every decision made before the survey began. It may also include a request that is undecided.
+//!
+//! The voters mostly have the same values. So a voter sends the digest of its own page with each question, and gets
+//! only the pages that differ.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use xxhash_rust::xxh3::Xxh3;
 
 use super::state::Action;
 use super::{Consensus, Context};
@@ -12,7 +17,8 @@ use crate::clock::NodeId;
 use crate::engine::io::Event;
 use crate::engine::paxos::message::LISTED_MAX;
 use crate::engine::paxos::{
-    Accepted, BallotMessage, QuorumError, QuorumReply, QuorumRequestId, QuorumResult, Registers, Voter, Voters,
+    Accepted, Acceptor, BallotMessage, QuorumError, QuorumReply, QuorumRequestId, QuorumResult, Registers, Voter,
+    Voters,
 };
 
 /// The maximum number of surveys that run at once.
@@ -31,6 +37,48 @@ pub(super) struct Survey {
     due_us: u64,
 }
 
+impl Survey {
+    fn lacks(&self, name: &str, accepted: &Accepted) -> bool {
+        self.registers.get(name).is_none_or(|known| known.ballot < accepted.ballot)
+    }
+}
+
+/// The accepted values for one answer.
+struct Page<'a> {
+    registers: Vec<(&'a str, &'a Accepted)>,
+    /// The next page begins after this name. `None` if no registers are left.
+    next: Option<&'a str>,
+}
+
+impl<'a> Page<'a> {
+    fn of(acceptor: &'a Acceptor, after: Option<&str>) -> Self {
+        let (after, mut registers, mut bytes) = (after.map(Arc::<str>::from), Vec::new(), 0);
+        for (name, count) in acceptor.registers_after(after.as_ref()).map(|name| &**name).zip(1..) {
+            if let Some(accepted) = acceptor.get(name).and_then(|held| held.accepted.as_ref()) {
+                bytes += accepted.value.len();
+                registers.push((name, accepted));
+            }
+            if count == LISTED_MAX || bytes >= PAGE_BYTES {
+                return Self { registers, next: Some(name) };
+            }
+        }
+        Self { registers, next: None }
+    }
+
+    fn digest(&self) -> u128 {
+        let mut hasher = Xxh3::new();
+        for (name, Accepted { ballot, value }) in &self.registers {
+            for number in [name.len() as u64, value.len() as u64, ballot.round] {
+                hasher.update(&number.to_le_bytes());
+            }
+            for bytes in [name.as_bytes(), &value[..], &ballot.by.to_bytes()[..]] {
+                hasher.update(bytes);
+            }
+        }
+        hasher.digest128()
+    }
+}
+
 impl Consensus {
     /// An upper bound of the tokens and field versions that this node knows of. Each token or version used at least one
     /// ballot round.
@@ -45,22 +93,59 @@ impl Consensus {
             Err(error) => self.end_survey(id, Err(error)),
             Ok(_) if self.surveys.len() >= SURVEYS_MAX => self.end_survey(id, Err(QuorumError::Busy)),
             Ok(voters) => {
-                let question = BallotMessage::Survey { survey: id.0, version: voters.version, after: None };
-                let (nodes, due_us) = (voters.nodes(), cx.now.mono_us + SILENCE_US);
+                let (nodes, due_us) = (Vec::from_iter(voters.nodes()), cx.now.mono_us + SILENCE_US);
                 let survey = Survey { voters, complete: BTreeSet::new(), registers: Registers::new(), due_us };
                 self.surveys.insert(id, survey);
-                nodes.into_iter().for_each(|node| self.say(node, question.clone(), cx));
+                self.ask_for_page(id, &nodes, None, cx);
             }
         }
         id
     }
 
-    /// Answers with the registers that follow the name `after`.
-    pub(super) fn on_survey(&mut self, peer: NodeId, survey: u64, version: u64, after: Option<&str>, cx: &Context<'_>) {
+    /// Asks these voters for their page of the registers that follow the name `after`.
+    fn ask_for_page(&mut self, id: QuorumRequestId, nodes: &[NodeId], after: Option<&str>, cx: &Context<'_>) {
+        let own = self.own();
+        let Some(survey) = self.surveys.get_mut(&id) else { return };
+        let (version, mut digest) = (survey.voters.version, None);
+        if survey.voters.has(&own) && self.acceptor.version() == version {
+            // The survey must have this page before any answer may leave it out.
+            let page = Page::of(&self.acceptor, after);
+            for (name, accepted) in &page.registers {
+                self.round = self.round.max(accepted.ballot.round);
+                if survey.lacks(name, accepted) {
+                    survey.registers.insert((*name).to_owned(), (*accepted).clone());
+                }
+            }
+            digest = Some(page.digest());
+        }
+        for node in nodes {
+            let is_older = cx.peers.get(node).and_then(|peer| peer.established()).is_some_and(|it| it.is_to_0_3());
+            let (survey, after) = (id.0, after.map(str::to_owned));
+            let question = match digest.filter(|_| !is_older) {
+                Some(digest) => BallotMessage::SurveyUnlessSame { survey, version, after, digest },
+                None => BallotMessage::Survey { survey, version, after },
+            };
+            self.say(*node, question, cx);
+        }
+    }
+
+    /// Answers with the registers that follow the name `after`, unless they have the digest `known`.
+    pub(super) fn on_survey(
+        &mut self,
+        peer: NodeId,
+        survey: u64,
+        version: u64,
+        after: Option<&str>,
+        known: Option<u128>,
+        cx: &Context<'_>,
+    ) {
         if self.acceptor.version() != version || !self.is_voter(&self.id.node) {
             return;
         }
-        let (registers, next) = self.page_of_registers(after);
+        let page = Page::of(&self.acceptor, after);
+        let unknown = if known.is_some_and(|known| known == page.digest()) { &[][..] } else { &page.registers[..] };
+        let registers = unknown.iter().map(|(name, accepted)| ((*name).to_owned(), (*accepted).clone())).collect();
+        let next = page.next.map(str::to_owned);
         let answer = BallotMessage::Surveyed { survey, store: self.store(), registers, next };
         if peer == self.id.node && after.is_some() {
             // An immediate answer would bring the next question at once, and one step would read all registers.
@@ -68,20 +153,6 @@ impl Consensus {
             return self.answer_later(peer, answer);
         }
         self.say(peer, answer, cx);
-    }
-
-    fn page_of_registers(&self, after: Option<&str>) -> (Vec<(String, Accepted)>, Option<String>) {
-        let (mut page, mut bytes) = (Vec::new(), 0);
-        for (name, count) in self.acceptor.registers_after(after.map(Arc::from).as_ref()).zip(1..) {
-            if let Some(accepted) = self.acceptor.get(name).and_then(|held| held.accepted.clone()) {
-                bytes += accepted.value.len();
-                page.push((name.to_string(), accepted));
-            }
-            if count == LISTED_MAX || bytes >= PAGE_BYTES {
-                return (page, Some(name.to_string()));
-            }
-        }
-        (page, None)
     }
 
     pub(super) fn on_surveyed(
@@ -98,13 +169,12 @@ impl Consensus {
         survey.due_us = cx.now.mono_us + SILENCE_US;
         for (name, accepted) in registers {
             self.round = self.round.max(accepted.ballot.round);
-            if survey.registers.get(&name).is_none_or(|known| known.ballot < accepted.ballot) {
+            if survey.lacks(&name, &accepted) {
                 survey.registers.insert(name, accepted);
             }
         }
         if next.is_some() {
-            let question = BallotMessage::Survey { survey: id.0, version: survey.voters.version, after: next };
-            return self.say(voter.node, question, cx);
+            return self.ask_for_page(id, &[voter.node], next.as_deref(), cx);
         }
         survey.complete.insert(voter);
         if survey.voters.is_quorum(|voter| survey.complete.contains(voter)) {

@@ -98,6 +98,13 @@ pub enum BallotMessage {
     Full {
         register: String,
     },
+    /// Like `Survey`, but the answer leaves out its registers if they have this digest. Since protocol 3.
+    SurveyUnlessSame {
+        survey: u64,
+        version: u64,
+        after: Option<String>,
+        digest: u128,
+    },
 }
 
 impl BallotMessage {
@@ -133,7 +140,9 @@ impl BallotMessage {
                 };
                 name(register) && fits
             }
-            Self::List { after, .. } | Self::Survey { after, .. } => after.iter().all(name),
+            Self::List { after, .. } | Self::Survey { after, .. } | Self::SurveyUnlessSame { after, .. } => {
+                after.iter().all(name)
+            }
             Self::Surveyed { registers, next, .. } => {
                 let fits = |(register, Accepted { ballot, value }): &(String, Accepted)| {
                     name(register) && ballot.round < ROUND_MAX && value.len() <= VALUE_MAX

@@ -1,12 +1,13 @@
 //! Runs file operations that may never return. A network file system blocks them while its server is away.
 //!
-//! The threads do not belong to the runtime, because a runtime waits for its threads when the node stops.
+//! The threads do not belong to the node's runtime, because a runtime waits for its threads when the node stops.
 
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, oneshot};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::Semaphore;
 
 /// The time limit for an operation on names, or for reading a piece of a file.
 pub(super) const SHORT: Duration = Duration::from_secs(60);
@@ -14,6 +15,12 @@ pub(super) const SHORT: Duration = Duration::from_secs(60);
 pub(super) const LONG: Duration = Duration::from_secs(600);
 /// This many threads are enough to list the checkpoints twice at once. A blocked thread counts until it returns.
 const THREADS_MAX: usize = 32;
+/// A thread waits this long for more work, so that the operations of one checkpoint share it.
+const KEEP_ALIVE: Duration = Duration::from_secs(1);
+
+/// Only the blocking threads of this runtime are used. It is never dropped, so nobody waits for them.
+static POOL: LazyLock<io::Result<Runtime>> =
+    LazyLock::new(|| Builder::new_current_thread().thread_name("checkpoint-io").thread_keep_alive(KEEP_ALIVE).build());
 
 #[derive(Clone, Debug)]
 pub(super) struct Threads(Arc<Semaphore>);
@@ -33,11 +40,11 @@ impl Threads {
     ) -> io::Result<T> {
         let done = async {
             let permit = self.0.clone().acquire_owned().await.map_err(io::Error::other)?;
-            let (sender, result) = oneshot::channel();
-            std::thread::Builder::new().spawn(move || {
+            let pool = POOL.as_ref().map_err(|error| io::Error::other(error.to_string()))?;
+            let result = pool.spawn_blocking(move || {
                 let _permit = permit;
-                let _ = sender.send(work());
-            })?;
+                work()
+            });
             result.await.map_err(io::Error::other)?
         };
         let late = || io::Error::new(ErrorKind::TimedOut, format!("no answer within {limit:?}"));
