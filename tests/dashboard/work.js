@@ -71,6 +71,9 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await click('Retry all');
   await see('Retried 2 tasks');
   await shows(rows('Queues'), 'Pending', ['11']);
+  await ask(first, 'POST', 'tasks/link', { queue: 'builds', after: ['builds-0'] });
+  await cells(row('Queues', 'builds'), 'Blocked').getByRole('link').click();
+  await shows(rows('Tasks'), 'Details', ['waits for builds-0 (pending)']);
 
   // Changes: a token is a system document, so the newest write is not listed.
   await ask(second, 'PUT', 'docs/notes/older', { n: 1 });
