@@ -82,12 +82,13 @@ async function documents({ call, fails, client, own }) {
   assert.deepEqual(later.changes.at(-1), { document, deleted: true });
 }
 
-async function coordination({ call, fails, own }) {
+async function coordination({ call, fails, own, transport }) {
   const { id } = await call('create_task', { queue: own, payload: 'review' });
   const later = await call('create_task', { queue: own, payload: 'merge', priority: 9, after: [id] });
   const { task, token } = await call('claim_task', { queue: own, worker: 'ada', wait_seconds: 10 });
   const listed = async (state) => (await call('list_tasks', { queue: own, state })).tasks;
-  assert.deepEqual(await listed('claimed'), [{ id, queue: own, state: 'claimed', payload: 'review', worker: 'ada' }]);
+  const held = { id, queue: own, state: 'claimed', payload: 'review', worker: 'ada' };
+  assert.deepEqual(await listed('claimed'), [transport === 'stdio' ? { ...held, token } : held]);
   assert.deepEqual((await listed('blocked')).map((it) => [it.id, it.blocked_by]), [[later.id, [`${id} (claimed)`]]]);
   await fails('retry_task', { id }, /failed or cancelled/);
   assert.deepEqual([task.id, task.payload], [id, 'review']);
@@ -166,7 +167,7 @@ for (const [version, options] of Object.entries(VERSIONS)) {
       assert.match(result.content[0].text, words);
     };
     const { tools } = await client.listTools();
-    for (const part of [memory, documents, coordination, knowledge]) await part({ call, fails, client, own });
+    for (const part of [memory, documents, coordination, knowledge]) await part({ call, fails, client, own, transport });
     assert.deepEqual(called, new Set(tools.map((tool) => tool.name)));
     console.log(`${version} over ${transport}: called all ${tools.length} tools`);
 

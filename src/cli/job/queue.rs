@@ -100,8 +100,8 @@ pub async fn work(args: WorkArgs, client: &Client, output: Output) -> Result<(),
         host: Some(host_name()),
     };
     let (nodes, stage) = (client.failover(), watch::Sender::new(Stage::Working));
-    let (busy, failing_since, is_drained) = Default::default();
-    let worker = Worker { args, request, nodes, stage, busy, failing_since, is_drained, output };
+    let (busy, failing_since, is_drained, has_named_stuck) = Default::default();
+    let worker = Worker { args, request, nodes, stage, busy, failing_since, is_drained, has_named_stuck, output };
     let listen = async {
         signals.end().await;
         worker.enter(Stage::Finishing);
@@ -129,6 +129,7 @@ struct Worker {
     /// The boot time of the first failed claim since the last success.
     failing_since: Cell<Option<Duration>>,
     is_drained: Cell<bool>,
+    has_named_stuck: Cell<bool>,
     output: Output,
 }
 
@@ -197,10 +198,9 @@ impl Worker {
         }
         let Ok(counted) = self.nodes.each(DECISION_TIME, count).await else { return false };
         let is_empty = counted.tasks.get(&TaskState::Pending).is_none_or(|pending| *pending == counted.stuck);
-        if is_empty && counted.stuck > 0 && self.stage() == Stage::Working {
+        if is_empty && counted.stuck > 0 && !self.has_named_stuck.replace(true) {
             let advice = format!("`folkmoot task ls --queue {queue} --state blocked` says why");
             self.output.say(format!("{} cannot go on: {advice}", many(counted.stuck, "blocked task")));
-            self.enter(Stage::Finishing);
         }
         is_empty
     }

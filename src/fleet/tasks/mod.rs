@@ -50,6 +50,8 @@ pub const COLLECTION: &str = "tasks";
 pub const ATTEMPTS_MAX: u32 = 1_000;
 /// The maximum length of the error text of a failed attempt, in bytes.
 pub const ERROR_MAX: usize = 4_096;
+/// The fields that say what a task with prerequisites waits for. They never change.
+pub const OF_PREREQUISITES: [&str; 4] = [AFTER, EARLIER_RESULTS, FROM_MS, DUE_MS];
 /// The end of the year 9999, in milliseconds since the Unix epoch.
 const NEVER_MS: u64 = 253_402_300_799_000;
 

@@ -287,9 +287,10 @@ impl<H: Host> Tasks<H> {
         Ok(self.decide(id, |task| Ok(self.with_writes(task, None, task::lapse(task, take.clone())?))).await?.0)
     }
 
-    /// Cancels a pending task.
+    /// Follows the request to cancel a pending task, unless a retry has taken it back.
     pub async fn discard(&self, id: &str) -> Result<Task, TaskError> {
-        Ok(self.decide(id, task::cancel).await?.0)
+        let plan = |task: &Task| if task.cancel { task::cancel(task) } else { Err(TaskError::Contended(id.into())) };
+        Ok(self.decide(id, plan).await?.0)
     }
 }
 

@@ -93,6 +93,8 @@ pub(crate) fn refuse_new_prerequisites(
 ) -> Result<(), WriteError> {
     let current = replica.view(write.address.as_str()).map(|view| view.fields).unwrap_or_default();
     let changes = |field: &&str| match &write.body {
+        // This undoes a deletion.
+        WriteBody::Restore(_) if current.is_empty() => false,
         WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields) => {
             fields.get(*field) != current.get(*field)
         }
@@ -111,7 +113,7 @@ pub(crate) fn refuse_new_prerequisites(
         WriteBody::Delete => false,
     };
     let fixed: &[&'static str] = match current.contains_key(tasks::AFTER) {
-        true => &[tasks::AFTER, tasks::EARLIER_RESULTS, tasks::FROM_MS, tasks::DUE_MS],
+        true => &tasks::OF_PREREQUISITES,
         false => &[tasks::AFTER],
     };
     match fixed.iter().copied().find(changes) {

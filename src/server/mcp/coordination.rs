@@ -64,11 +64,13 @@ pub(super) async fn list_tasks(call: Call, ListTasks { queue, state, after, limi
     if page.items.iter().any(|task| !task.stale.is_empty()) {
         call.warn("this node reaches no quorum, so the states may be out of date".to_owned());
     }
-    Ok(json!({ "tasks": Vec::from_iter(page.items.into_iter().map(listed)), "next": page.next }).into())
+    Ok(json!({ "tasks": Vec::from_iter(page.items.into_iter().map(|task| listed(&call, task))), "next": page.next })
+        .into())
 }
 
 /// Leaves out what a task does not have, and shortens large values.
-fn listed(task: Task) -> Value {
+fn listed(call: &Call, task: Task) -> Value {
+    let own_token = call.leases.as_ref().and_then(|leases| leases.token_of(&Held::Task(task.id.clone())));
     let mut listed = json!({ "id": task.id, "queue": task.queue, "state": task.state });
     let blockers = task.blocked_by.iter().take(PAGE_LEN_DEFAULT).map(Blocker::to_string);
     let more = task.blocked_by.len().checked_sub(PAGE_LEN_DEFAULT).filter(|more| *more > 0);
@@ -76,6 +78,7 @@ fn listed(task: Task) -> Value {
     for (name, value) in [
         ("payload", Some(task.payload)),
         ("worker", task.worker.map(Value::from)),
+        ("token", own_token.map(Value::from)),
         ("progress", task.progress.filter(|_| task.state.is_held())),
         ("result", task.result),
         ("error", task.error.map(Value::from)),
@@ -116,9 +119,6 @@ pub(super) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
     let answer = match call.post(&format!("/v1/queues/{}/claim", segment(&queue)?), request).await? {
         nothing @ QueueClaim::Nothing { .. } => json!(nothing),
         QueueClaim::Claimed(claim) => {
-            if claim.writes_may_be_missing {
-                call.warn(WRITES_MAY_BE_MISSING.to_owned());
-            }
             let Task { id, payload, attempt, progress, error, .. } = claim.task;
             let mut task =
                 json!({ "id": id, "payload": payload, "attempt": attempt, "progress": progress, "error": error });
@@ -128,7 +128,17 @@ pub(super) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
             } else if !claim.results.is_empty() {
                 task["results"] = json!(claim.results);
             }
-            keep(&call, Held::Task(id), claim.token, claim.expires_in_ms, json!({ "task": task, "token": claim.token }))
+            let answer = keep(
+                &call,
+                Held::Task(id),
+                claim.token,
+                claim.expires_in_ms,
+                json!({ "task": task, "token": claim.token }),
+            );
+            if claim.writes_may_be_missing {
+                call.warn(WRITES_MAY_BE_MISSING.to_owned());
+            }
+            answer
         }
     };
     Ok(answer.into())
@@ -215,10 +225,11 @@ pub(super) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult
         None => (Method::POST, json!({ "holder": holder, "lease_ms": lease_ms, "wait_ms": wait_ms })),
     };
     let grant: LockGrant = call.send(method, &lock_path(&name)?, request).await?;
+    let answer = keep(&call, Held::Lock(name), grant.token, grant.expires_in_ms, json!({ "token": grant.token }));
     if grant.writes_may_be_missing {
         call.warn(WRITES_MAY_BE_MISSING.to_owned());
     }
-    Ok(keep(&call, Held::Lock(name), grant.token, grant.expires_in_ms, json!({ "token": grant.token })).into())
+    Ok(answer.into())
 }
 
 /// Frees a lock that you hold.

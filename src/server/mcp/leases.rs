@@ -77,8 +77,11 @@ impl Leases {
 
     fn keep_for(&self, limit: Duration, call: &Call, key: (Held, u64), length: Duration) -> Duration {
         let mut all = self.0.lock();
-        if let Some(old) = all.remove(&key) {
+        for ((_, token), old) in all.extract_if(.., |(held, _), _| *held == key.0) {
             old.keeper.abort();
+            if token != key.1 {
+                call.warn(format!("your token {token} was lost, and others may have had their turn. Use the new one"));
+            }
         }
         if all.len() >= LEASES_MAX {
             call.warn(format!("you hold {LEASES_MAX} tasks and locks, so nobody renews this lease for you"));
@@ -96,6 +99,11 @@ impl Leases {
         if let Some(kept) = self.0.lock().remove(&(held, token)) {
             kept.keeper.abort();
         }
+    }
+
+    /// The agent may have forgotten its token, for example when its context was shortened.
+    pub fn token_of(&self, held: &Held) -> Option<u64> {
+        self.0.lock().keys().find(|(other, _)| other == held).map(|(_, token)| *token)
     }
 
     /// What the agent must learn with its next result. A loss is reported once.

@@ -86,8 +86,15 @@ impl Comparison<'_> {
                 self.address.collection() == workers::COLLECTION && workers::is_own(name),
                 "only the worker can change the field",
             ),
+            (tasks::OF_PREREQUISITES.contains(&name.as_str()) && self.has_prerequisites(), "it is set at the creation"),
         ];
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+    }
+
+    /// The past version may be an earlier task with the same id.
+    fn has_prerequisites(&self) -> bool {
+        let is_live_task = self.address.collection() == tasks::COLLECTION && self.live.is_some();
+        is_live_task && self.views().any(|view| view.fields.contains_key(tasks::AFTER))
     }
 
     fn runs(&self) -> bool {
