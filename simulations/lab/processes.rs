@@ -15,6 +15,7 @@ use folkmoot_client::Client;
 use folkmoot_client::view::ClusterView;
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_node::runtime::settings::Ready;
+use folkmoot_system::process::Process as Usage;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::signals::{Signals, stopped};
 use futures::future::join_all;
@@ -230,28 +231,19 @@ pub fn spawn(mut command: Command, settings: &str, log: &Path) -> Result<Child, 
     started().map_err(|error| Error::Failed(format!("cannot start a process that logs to {}: {error}", log.display())))
 }
 
-/// The physical memory of a process. `None` if the process has ended.
+/// See [`Usage::resident_bytes`].
 pub fn resident_bytes(id: u32) -> Option<u64> {
-    status_bytes(id, "VmRSS:")
+    Usage::of(id).resident_bytes()
 }
 
-/// The physical memory of a process, without its program and other mapped files.
+/// See [`Usage::allocated_bytes`].
 pub fn allocated_bytes(id: u32) -> Option<u64> {
-    status_bytes(id, "RssAnon:")
+    Usage::of(id).allocated_bytes()
 }
 
-/// The most memory that a process has allocated so far. This assumes that it has unmapped no file.
-pub fn peak_allocated_bytes(id: u32) -> Option<u64> {
-    Some(status_bytes(id, "VmHWM:")?.saturating_sub(status_bytes(id, "RssFile:")?))
-}
-
-/// The time that all threads of a process have spent in the program and in the kernel. Linux counts it in steps of
-/// 10 ms.
+/// See [`Usage::processor_s`].
 pub fn processor_s(id: u32) -> Option<f64> {
-    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-    // Fields 14 and 15 are the two times. Field 2 can contain spaces.
-    let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
-    times.map(|ticks| Some(ticks.parse::<f64>().ok()? / 100.0)).sum()
+    Usage::of(id).processor_s()
 }
 
 /// The space that the files take on the disk. A file that vanishes meanwhile does not count.
@@ -261,12 +253,6 @@ pub fn disk_bytes(dir: &Path) -> u64 {
         file => file.map_or(0, |file| file.blocks() * 512),
     };
     std::fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
-}
-
-fn status_bytes(id: u32, name: &str) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{id}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-    line.trim_end_matches("kB").trim().parse::<u64>().ok().map(|kilobytes| kilobytes << 10)
 }
 
 pub fn signal(child: &Child, signal: Signal) {

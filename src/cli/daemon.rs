@@ -11,7 +11,6 @@ use folkmoot_node::store::{DataDirError, ownership};
 use folkmoot_node::{Builder, CheckpointSource, Node, Ready, RunError};
 use folkmoot_server::DnsListeners;
 use folkmoot_terminal::local::{SERVICE_CONFIG_FILE, socket_path};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 
@@ -209,8 +208,7 @@ fn bind_socket(settings: &NodeSettings) -> Option<(folkmoot_server::SocketFile, 
 /// Clients, peers and the store all need file descriptors. Many systems start a process with a limit of 1,024, but
 /// allow the process to raise this limit.
 fn raise_descriptor_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+    if let Err(error) = folkmoot_system::files::raise_open_limit(u64::MAX) {
         tracing::warn!(%error, "could not raise the limit of open files");
     }
 }

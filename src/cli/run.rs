@@ -103,7 +103,7 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
     let orders = Arc::new(orders);
     if args.exit_with_parent {
         // A paused node must wake up to see the end of its stdin.
-        let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::CONT));
+        folkmoot_system::signals::continue_after_parent();
         let orders = orders.clone();
         // Use a plain thread: a blocking read of stdin inside the runtime would keep the runtime from ending.
         std::thread::spawn(move || {

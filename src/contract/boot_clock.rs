@@ -2,16 +2,10 @@
 
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+pub use folkmoot_system::clock::boot_time;
 
 /// The timers of tokio stop while the host is suspended. So `sleep_until` reads the clock at least this often.
 const LOOK: Duration = Duration::from_millis(100);
-
-/// The time since this host has started. All processes of the host read the same value, and nobody can set it. Unlike
-/// `Instant`, it includes the time in which the host was suspended.
-pub fn boot_time() -> Duration {
-    clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
-}
 
 /// Waits until [`boot_time`] reaches `at`.
 pub async fn sleep_until(at: Duration) {

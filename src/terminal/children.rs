@@ -1,13 +1,13 @@
 //! Starts the commands of users.
 
 pub mod guard;
-pub mod processes;
 pub mod protocol;
 
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
 
 use rustix::io::Errno;
+use rustix::process::{WaitOptions, wait};
 
 /// Explains why a program has not started. Also returns the exit code that a shell would give.
 pub fn cannot_run(program: &OsStr, error: &io::Error) -> (u8, String) {
@@ -20,4 +20,9 @@ pub fn cannot_run(program: &OsStr, error: &io::Error) -> (u8, String) {
         _ => "",
     };
     (code, format!("cannot run `{}`: {error}{advice}", program.display()))
+}
+
+/// Collects the processes that a dead guard has left to this process. Call it only while no guard runs.
+pub fn reap_orphans() {
+    while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
 }

@@ -5,7 +5,6 @@ pub mod children;
 mod escape;
 pub mod exit;
 mod json_log;
-pub mod listeners;
 pub mod local;
 pub mod log;
 pub mod output;

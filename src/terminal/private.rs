@@ -1,18 +1,15 @@
 //! Reads a file that contains a secret.
 
 use std::fs::{File, Metadata};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use folkmoot_node::{RunError, secret};
-use rustix::fs::{FsWord, StatVfsMountFlags, fstatfs, fstatvfs};
+use folkmoot_system::files::{is_in_memory, path_of};
+use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use zeroize::Zeroizing;
 
 use super::local::variable;
-
-/// The type of a file system in memory. See `statfs(2)`.
-const TMPFS_MAGIC: FsWord = 0x0102_1994;
 
 /// Reads up to `bytes_max` bytes. Refuses a file that other users can read, unless it is a mounted secret of a
 /// container. In an error, `what` comes before the path, and `revoke` is the command that makes a leaked secret
@@ -44,7 +41,7 @@ pub fn read(path: &Path, what: &str, revoke: Option<&str>, bytes_max: u64) -> Re
 /// A read-only mount alone proves nothing: systemd shows all of `/etc` to the service in this way.
 fn is_mounted_secret(file: &File, metadata: &Metadata) -> bool {
     // Ask for the path of the open file, because Kubernetes can change the links at any moment.
-    let Ok(path) = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())) else { return false };
+    let Some(path) = path_of(file) else { return false };
     // A volume keeps its files in `..<time>`, and the link `..data` names the newest of these directories.
     let is_version = |dir: &Path| {
         dir.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".."))
@@ -53,7 +50,7 @@ fn is_mounted_secret(file: &File, metadata: &Metadata) -> bool {
     // With `subPath`, the container gets one file of the volume as a mount of its own.
     let is_sub_path = || {
         path.parent().and_then(|dir| dir.metadata().ok()).is_some_and(|dir| dir.dev() != metadata.dev())
-            && fstatfs(file).is_ok_and(|system| system.f_type == TMPFS_MAGIC)
+            && is_in_memory(file)
             && fstatvfs(file).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
     };
     [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid())

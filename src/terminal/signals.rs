@@ -1,9 +1,9 @@
 //! Signals from a terminal or a service manager.
 
-use std::fs::File;
 use std::future::poll_fn;
 use std::task::Poll;
 
+use folkmoot_system::signals::{POWER, has_terminal, ignored};
 use rustix::process::Signal as Number;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -27,9 +27,8 @@ pub enum SignalAction {
     Nothing,
 }
 
-const KINDS: [(Number, SignalAction); 7] = [
+const KINDS: [(Number, SignalAction); 6] = [
     (Number::TERM, SignalAction::Stop),
-    (Number::POWER, SignalAction::Stop),
     (Number::INT, SignalAction::Interrupt),
     (Number::QUIT, SignalAction::Interrupt),
     (Number::HUP, SignalAction::Reload),
@@ -50,8 +49,9 @@ impl Signals {
     pub fn listen() -> Result<Self, Error> {
         // `nohup` makes the process ignore SIGHUP. Check this first, because installing a handler replaces that
         // setting.
-        let nohup = is_ignored(Number::HUP);
-        let signals = KINDS.into_iter().map(listen).collect::<Result<_, Error>>()?;
+        let nohup = !ignored(&[Number::HUP]).is_empty();
+        let power = POWER.map(|number| (number, SignalAction::Stop));
+        let signals = KINDS.into_iter().chain(power).map(listen).collect::<Result<_, Error>>()?;
         Ok(Self { signals, had_terminal: has_terminal(), nohup })
     }
 
@@ -89,7 +89,8 @@ pub struct Relay(Vec<(Signal, Number)>);
 impl Relay {
     pub fn listen() -> Result<Self, Error> {
         let numbers = [Number::TERM, Number::INT, Number::QUIT, Number::HUP, Number::USR1, Number::USR2];
-        let caught = numbers.into_iter().filter(|number| !is_ignored(*number));
+        let ignored = ignored(&numbers);
+        let caught = numbers.into_iter().filter(|number| !ignored.contains(number));
         caught.map(|number| listen((number, number))).collect::<Result<_, _>>().map(Self)
     }
 
@@ -138,17 +139,4 @@ async fn next_of<T: Copy>(signals: &mut [(Signal, T)]) -> T {
         came.map_or(Poll::Pending, Poll::Ready)
     })
     .await
-}
-
-/// The kernel detaches the terminal from its processes before it sends SIGHUP.
-fn has_terminal() -> bool {
-    File::open("/dev/tty").is_ok()
-}
-
-/// Reads `SigIgn` in `/proc/self/status`. The lowest bit is signal 1, SIGHUP.
-fn is_ignored(number: Number) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = ignored.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| (mask >> (number.as_raw() - 1)) & 1 == 1)
 }

@@ -28,7 +28,7 @@ pub async fn idle(cluster: &Driver, sizes: Sizes) -> Result<[f64; 2], Error> {
     let ids = Vec::from_iter(cluster.running().into_iter().filter_map(|node| node.pid));
     let read = |of: fn(u32) -> Option<f64>| {
         let values: Option<Vec<f64>> = ids.iter().copied().map(of).collect();
-        values.ok_or_else(|| Error::Failed("cannot read the costs of a node in /proc".to_owned()))
+        values.ok_or_else(|| Error::Failed("cannot read the costs of a node".to_owned()))
     };
     // A new cluster first writes its members and its checkpoints.
     sleep(2 * sizes.length).await;

@@ -8,7 +8,6 @@ use folkmoot_lab::driver::Fault;
 use folkmoot_lab::processes::until_signal;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::generator::{Generator, LoadOutcome, Pace, Phase, READ, REFUSED_WRITE, WRITE};
 use super::ledger::Ledger;
@@ -75,8 +74,7 @@ fn minutes(text: &str) -> Result<Duration, String> {
 pub async fn load(args: &LoadArgs, output: Output) -> Result<(), Error> {
     let report = Report::new(profile(output));
     // If the limit stays too low, a connection fails later and reports the cause.
-    let limit = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    let _ = folkmoot_system::files::raise_open_limit(u64::MAX);
     let report = until_signal(async {
         let nodes = Nodes::start(&args.nodes).await?;
         output.say(format!("the first node serves {}", nodes.clients[0].api()));

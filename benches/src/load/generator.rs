@@ -1,17 +1,15 @@
-//! Sends writes and reads on a schedule. It shares the processors with the nodes, so it is one thread with one `epoll`.
+//! Sends writes and reads on a schedule. It shares the processors with the nodes, so it is only one thread.
 //!
 //! It does not use Tokio, whose timers can be a millisecond late. That is more than a write takes.
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use folkmoot_system::sockets::Poller;
 use folkmoot_terminal::exit::Error;
-use rustix::buffer::spare_capacity;
-use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
-use rustix::io::retry_on_intr;
 
 use super::latency::{Latencies, Recent};
 use super::ledger::Ledger;
@@ -30,8 +28,6 @@ const READS_PER_S: f64 = 100.0;
 const READ_CONNECTIONS: usize = 16;
 /// After the end of a phase, the generator waits this long for answers.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
-/// The generator handles at most this many answers before it sends again.
-const EVENTS_MAX: usize = 64;
 
 /// The times at which requests are sent. A rate counts the requests per second to all nodes together.
 #[derive(Debug, Clone, Copy)]
@@ -128,7 +124,7 @@ struct Slot {
 struct Run {
     generator: Generator,
     length: Duration,
-    epoll: OwnedFd,
+    poller: Poller,
     lanes: Vec<Lane>,
     slots: Vec<Slot>,
     waiting: usize,
@@ -139,14 +135,14 @@ struct Run {
 
 impl Run {
     fn new(generator: Generator, phase: Phase) -> io::Result<Self> {
-        let (epoll, mut lanes, mut slots) = (epoll::create(epoll::CreateFlags::CLOEXEC)?, Vec::new(), Vec::new());
+        let (poller, mut lanes, mut slots) = (Poller::new()?, Vec::new(), Vec::new());
         let reads = phase.has_reads.then_some((false, Pace::Open(READS_PER_S), READ_CONNECTIONS));
         let sent_max = if phase.has_reads { u64::MAX } else { (generator.ledger.documents() / NODES) as u64 };
         for (writes, pace, connections) in reads.into_iter().chain([(true, phase.pace, phase.connections)]) {
             for (node, address) in generator.addresses.iter().enumerate() {
                 let free = slots.len()..slots.len() + connections;
                 for slot in free.clone() {
-                    slots.push(Slot { connection: connect(&epoll, address, slot)?, lane: lanes.len(), request: None });
+                    slots.push(Slot { connection: connect(&poller, address, slot)?, lane: lanes.len(), request: None });
                 }
                 lanes.push(Lane { node, writes, pace, sent: 0, sent_max, free: free.collect() });
             }
@@ -155,24 +151,20 @@ impl Run {
         rand::fill(&mut random[..]);
         let letters = random.into_iter().map(|byte| char::from(b'a' + byte % 26)).collect();
         let (length, outcome) = (phase.length, LoadOutcome::default());
-        Ok(Self { generator, length, epoll, lanes, slots, waiting: 0, letters, start: Instant::now(), outcome })
+        Ok(Self { generator, length, poller, lanes, slots, waiting: 0, letters, start: Instant::now(), outcome })
     }
 
     fn finish(mut self) -> io::Result<LoadOutcome> {
-        let (mut events, mut scratch) = (Vec::with_capacity(EVENTS_MAX), vec![0; 4 << 10]);
+        let (mut ready, mut scratch) = (Vec::new(), vec![0; 4 << 10]);
         let end = self.length + DRAIN_TIME_MAX;
         while self.start.elapsed() < end {
             let next = self.send_due()?;
             if next.is_none() && self.waiting == 0 {
                 break;
             }
-            // The timeout of `epoll` has only milliseconds.
-            let wait = Timespec::try_from(next.unwrap_or(end).saturating_sub(self.start.elapsed())).unwrap_or_default();
-            if retry_on_intr(|| poll(&mut [PollFd::new(&self.epoll, PollFlags::IN)], Some(&wait)))? > 0 {
-                retry_on_intr(|| epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&Timespec::default())))?;
-            }
-            for event in events.drain(..) {
-                let slot = { event.data }.u64() as usize;
+            let wait = next.unwrap_or(end).saturating_sub(self.start.elapsed());
+            self.poller.wait(self.slots.iter().map(|slot| slot.connection.stream.as_fd()), wait, &mut ready)?;
+            for slot in ready.drain(..) {
                 match self.slots[slot].connection.receive(&mut scratch) {
                     Ok(answer) => answer.into_iter().for_each(|answer| self.on_answer(slot, answer)),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -243,13 +235,13 @@ impl Run {
     fn on_broken(&mut self, slot: usize, error: &io::Error) -> io::Result<()> {
         self.on_answer(slot, Answer::Unclear(error.to_string()));
         let address = &self.generator.addresses[self.lanes[self.slots[slot].lane].node];
-        self.slots[slot].connection = connect(&self.epoll, address, slot)?;
+        self.slots[slot].connection = connect(&self.poller, address, slot)?;
         Ok(())
     }
 }
 
-fn connect(epoll: &OwnedFd, address: &str, slot: usize) -> io::Result<Connection> {
+fn connect(poller: &Poller, address: &str, slot: usize) -> io::Result<Connection> {
     let connection = Connection::open(address)?;
-    epoll::add(epoll, &connection.stream, epoll::EventData::new_u64(slot as u64), epoll::EventFlags::IN)?;
+    poller.add(connection.stream.as_fd(), slot)?;
     Ok(connection)
 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use folkmoot_lab::driver::Packets;
 use folkmoot_lab::driver::namespace::{OUTSIDE, Spaces, ip};
 use folkmoot_lab::processes::HostNetwork;
+use folkmoot_system::process::Process;
 use folkmoot_terminal::exit::Error;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 
@@ -27,6 +28,7 @@ pub struct Network {
 
 impl Network {
     pub fn new(roles: Roles) -> Result<Self, Error> {
+        folkmoot_system::needs_linux("the trial").map_err(Error::Failed)?;
         if !geteuid().is_root() {
             return Err(Error::Failed("network namespaces need root: run the trial with sudo".to_owned()));
         }
@@ -130,6 +132,6 @@ impl Drop for Network {
 
 /// The bytes that the host of a process has sent to other hosts, with all headers.
 pub fn sent_bytes(process: u32) -> Option<u64> {
-    let devices = std::fs::read_to_string(format!("/proc/{process}/net/dev")).ok()?;
+    let devices = std::fs::read_to_string(Process::of(process).kernel_file("net/dev")?).ok()?;
     devices.lines().find_map(|line| line.trim().strip_prefix("peers:")?.split_whitespace().nth(8)?.parse().ok())
 }

@@ -9,6 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use folkmoot_lab::cluster::directory;
+use folkmoot_system::process::Process;
 use folkmoot_terminal::exit::Error;
 
 use super::fault::{Roles, host_of, name};
@@ -86,7 +87,8 @@ impl Vms {
     /// Each VM that has a standby on a host with a quorum must run on such a host.
     pub fn check_running(&self, has_quorum: impl Fn(usize) -> bool, journal: &Journal) -> Result<usize, Error> {
         self.read_starts(journal);
-        let lives = |process: &str| Path::new(&format!("/proc/{process}/fd/9")).exists();
+        let mutex = |process: &str| Process::of(process.parse().ok()?).kernel_file("fd/9");
+        let lives = |process: &str| mutex(process).is_some_and(|mutex| mutex.exists());
         for (vm, _) in placements(self.roles).filter(|(_, hosts)| hosts.iter().any(|host| has_quorum(*host))) {
             if !self.latest.borrow().get(&vm).is_some_and(|(host, process)| has_quorum(*host) && lives(process)) {
                 return Err(Error::Oracle(format!("{vm} does not run, although a standby has a quorum")));

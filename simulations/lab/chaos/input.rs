@@ -107,7 +107,7 @@ fn refusal(scenario: &Scenario, setting: &Setting) -> Option<Refusal> {
     let root = || {
         let (keys, obstacle) = (needs_packets(scenario)?, setting.obstacle.as_ref()?);
         let cause = "this line acts on single packets, so each node needs its own network";
-        Some((keys, format!("{cause}, but {obstacle}. Remove the line, or use `sudo`")))
+        Some((keys, format!("{cause}, but {obstacle}. Remove the line, or use `sudo` on Linux")))
     };
     let found = refused_setting(scenario).or_else(|| refused_fault(scenario, setting));
     found.or_else(|| refused_writer(scenario, setting)).or_else(|| refused_expectation(scenario)).or_else(root)

@@ -184,10 +184,10 @@ fn accepted_writes(page: &str) -> u64 {
     page.lines().filter(is_write).filter_map(|line| sum_of(line, "folkmoot_http_requests_total")).sum()
 }
 
-/// The peak memory of a process.
+/// The peak memory of a process. If the system does not tell it, the largest sample must do.
 fn memory_kib(pid: u32) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse().ok())
+    let process = folkmoot_system::process::Process::of(pid);
+    Some(process.peak_resident_bytes().or_else(|| process.resident_bytes())? >> 10)
 }
 
 #[cfg(test)]

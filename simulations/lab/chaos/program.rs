@@ -14,8 +14,8 @@ use folkmoot_core::clock::Millis;
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_sim::node_name;
 use folkmoot_sim::trace::{Entry, What};
+use folkmoot_system::descendants::with_variables;
 use folkmoot_terminal::children::guard;
-use folkmoot_terminal::children::processes::with_variables;
 use folkmoot_terminal::children::protocol::{Assignment, Channel, Ending, Order, Report};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
@@ -246,7 +246,7 @@ async fn follow(mut guard: Channel, mut orders: mpsc::Receiver<Order>) -> Ending
     loop {
         tokio::select! {
             report = guard.receive::<Report>() => match report {
-                Some(Report::Starting) => {}
+                Some(Report::Starting | Report::Started(_)) => {}
                 Some(Report::Ended { ending, .. }) => return ending,
                 None => return Ending::GuardDied,
             },

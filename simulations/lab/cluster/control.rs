@@ -1,18 +1,18 @@
 //! The socket that carries a request to a running cluster: one line of JSON in each direction.
 //!
-//! It is an abstract Unix socket. Such a socket has no file, so it cannot become stale, and the length of `--dir` does
-//! not matter. It has no permissions either, so both ends check that the other belongs to the same user.
+//! It is a Unix socket with a [`SocketName`], so the length of `--dir` does not matter. Both ends check that the other
+//! belongs to the same user.
 //!
 //! The name is `folkmoot-cluster-UID-SESSION-DIR-RANDOM`. `SESSION` and `DIR` are hashes of `$XDG_RUNTIME_DIR` and of the
 //! cluster's directory. Because of the random part, no other user can take the name first.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use folkmoot_system::sockets::SocketName;
 use folkmoot_terminal::exit::Error;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
@@ -51,6 +51,7 @@ enum Answer {
 #[derive(Debug)]
 pub(super) struct Control {
     listener: UnixListener,
+    _name: SocketName,
     dir: PathBuf,
 }
 
@@ -63,8 +64,9 @@ impl Control {
             let advice = "stop it with Ctrl-C, or choose another --dir";
             return Err(Error::Failed(format!("a cluster already runs in {}: {advice}", dir.display())));
         }
-        let name = format!("\0{}{}-{}-{:x}", prefix(), session(), hash(&dir), RandomState::new().hash_one(()));
-        Ok(Self { listener: UnixListener::bind(name).map_err(failed)?, dir })
+        let name = format!("{}{}-{}-{:x}", prefix(), session(), hash(&dir), RandomState::new().hash_one(()));
+        let name = SocketName::new(&name);
+        Ok(Self { listener: UnixListener::bind(name.address()).map_err(failed)?, _name: name, dir })
     }
 
     /// Answers requests. Dropping the future closes the socket.
@@ -119,7 +121,7 @@ pub(super) async fn send(dir: Option<&Path>, request: &Request) -> Result<String
 }
 
 async fn choose(dir: Option<&Path>) -> Result<Running, Error> {
-    let all = running().await.map_err(|error| Error::Failed(format!("cannot read {SOCKETS}: {error}")))?;
+    let all = running().await.map_err(|error| Error::Failed(error.to_string()))?;
     let (wanted, session) = (dir.map(|dir| hash(&dir.canonicalize().unwrap_or_default())), session());
     let fits = |cluster: &Running| wanted.as_ref().map_or(cluster.session == session, |dir| cluster.dir == *dir);
     let (mut fitting, others): (Vec<_>, Vec<_>) = all.into_iter().partition(fits);
@@ -156,10 +158,10 @@ struct Running {
 }
 
 impl Running {
-    async fn connect(name: &str) -> Option<Self> {
+    async fn connect(name: &str, address: &Path) -> Option<Self> {
         let mut parts = name.strip_prefix(&prefix())?.split('-').map(String::from);
         let (session, dir) = (parts.next()?, parts.next()?);
-        let stream = UnixStream::connect(format!("\0{name}")).await.ok().filter(is_same_user)?;
+        let stream = UnixStream::connect(address).await.ok().filter(is_same_user)?;
         Some(Self { stream, session, dir })
     }
 
@@ -169,21 +171,10 @@ impl Running {
     }
 }
 
-/// Lists the Unix sockets of this network namespace. The name of an abstract one follows ` @`.
-const SOCKETS: &str = "/proc/net/unix";
-
 async fn running() -> io::Result<Vec<Running>> {
-    let mut names = BTreeSet::new();
-    // The kernel can skip a line if another socket is closed during the read.
-    for _ in 0..3 {
-        let table = std::fs::read(SOCKETS)?;
-        names.extend(
-            String::from_utf8_lossy(&table).lines().filter_map(|line| Some(line.split_once(" @")?.1.to_owned())),
-        );
-    }
     let mut clusters = Vec::new();
-    for name in names {
-        clusters.extend(Running::connect(&name).await);
+    for (name, address) in SocketName::find(&prefix())? {
+        clusters.extend(Running::connect(&name, &address).await);
     }
     Ok(clusters)
 }

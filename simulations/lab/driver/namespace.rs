@@ -5,12 +5,13 @@
 //! everything.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::process::Command;
 
 use folkmoot_sim::scenario::Network as Settings;
 use folkmoot_terminal::exit::Error;
 use parking_lot::MutexGuard;
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
 
 use crate::driver::Packets;
 use crate::driver::switch::Switch;
@@ -38,6 +39,9 @@ pub struct Spaces {
 
 /// Returns why namespaces do not work on this machine, or `None` if they work.
 pub fn obstacle() -> Option<String> {
+    if let Err(cause) = folkmoot_system::needs_linux("a network namespace") {
+        return Some(cause);
+    }
     if !rustix::process::geteuid().is_root() {
         return Some("network namespaces need root".into());
     }
@@ -153,7 +157,8 @@ pub fn clean() -> Result<Vec<String>, Error> {
     let mut gone = Vec::new();
     for line in ip("netns list")?.lines() {
         let Some(name) = line.split_whitespace().next() else { continue };
-        if run_of(name).is_some_and(|run| !Path::new("/proc").join(run).exists()) {
+        let run = run_of(name).and_then(|run| Pid::from_raw(run.parse().ok()?));
+        if run.is_some_and(|run| test_kill_process(run) == Err(Errno::SRCH)) {
             ip(&format!("netns del {name}"))?;
             gone.push(name.to_owned());
         }

@@ -14,6 +14,8 @@ use folkmoot_client::Client;
 use folkmoot_contract::{Block, ClockOffset};
 use folkmoot_node::Ready;
 use folkmoot_node::net::FAULTS_FILE_AGE_MAX;
+use folkmoot_system::files::raise_open_limit;
+use folkmoot_system::sockets::BOUND_PORT_REFUSES;
 use folkmoot_terminal::exit::Error;
 use futures::future::{join_all, try_join_all};
 use parking_lot::{Mutex, MutexGuard};
@@ -28,6 +30,8 @@ use crate::processes::{Launch, POLL, Plan, Process, stop_nodes};
 
 /// A running node accepts a fault within this time, also on a busy machine.
 const FAULT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Each node takes several pipes and connections. This is the usual limit of Linux, but macOS allows only 256.
+const OPEN_FILES_MIN: u64 = 1_024;
 
 /// Node processes that form one cluster. Dropping the driver kills them.
 ///
@@ -105,6 +109,8 @@ impl Driver {
 
     /// Starts no node yet. The driver sets `chaos` and `seats` of the plan.
     pub fn new(mut plan: Plan, packets: Option<Arc<dyn Packets>>) -> Self {
+        // If the limit stays too low, a later step fails and reports the cause.
+        let _ = raise_open_limit(OPEN_FILES_MIN);
         plan.chaos = true;
         plan.seats = packets.as_ref().map(|packets| packets.seats()).unwrap_or_default();
         for name in &plan.names {
@@ -279,7 +285,8 @@ impl Driver {
         }
         if self.packets.is_none() {
             let node = &mut self.state().nodes[node];
-            node.held_ports = node.ports().into_iter().flatten().filter_map(|port| hold(port).ok()).collect();
+            let ports = node.ports().filter(|_| BOUND_PORT_REFUSES);
+            node.held_ports = ports.into_iter().flatten().filter_map(|port| hold(port).ok()).collect();
         }
         Ok(())
     }

@@ -12,8 +12,8 @@ use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::paxos::lock::LEASE_MS_MAX;
 use folkmoot_fleet::leases::{LeaseKeeper, Lost};
 use folkmoot_node::runtime::huge_pages;
+use folkmoot_system::descendants::Descendants;
 use folkmoot_terminal::children::guard::{self, FENCING_TOKEN, KILL_AGAIN};
-use folkmoot_terminal::children::processes::signal_descendants;
 use folkmoot_terminal::children::protocol::{Assignment, Channel, Ending, Order, Report};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
@@ -100,13 +100,19 @@ impl Job<'_> {
             Some((stop_at, keeper))
         });
         let (mut renewals, mut orders) = (Box::pin(renewals), pin!(orders.fuse()));
-        let (mut may_run, mut lost) = (false, None);
+        let (mut may_run, mut lost, mut descendants) = (false, None, Descendants::default());
         let ending = loop {
             let order = tokio::select! {
                 biased;
                 report = guard.receive::<Report>() => match report {
                     Some(Report::Starting) => {
                         may_run = true;
+                        continue;
+                    }
+                    Some(Report::Started(first)) => {
+                        if let Some(first) = Pid::from_raw(first) {
+                            descendants.follow(first);
+                        }
                         continue;
                     }
                     Some(Report::Ended { ending, had_leftovers }) => {
@@ -135,7 +141,7 @@ impl Job<'_> {
         drop(renewals);
         let _ = process.kill().await;
         // This process has adopted the processes of the dead guard. It cannot tell which guard a process belongs to.
-        while ending == Ending::GuardDied && signal_descendants(&[Signal::KILL]) {
+        while ending == Ending::GuardDied && descendants.signal(&[Signal::KILL]) {
             tokio::time::sleep(KILL_AGAIN).await;
         }
         Ok(JobOutcome { ending, lost: lost.or_else(|| keeper.check().err()) })

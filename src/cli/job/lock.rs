@@ -11,7 +11,7 @@ use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{LockGrant, LockRequest};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::runs::{RunState, parse_period};
-use folkmoot_terminal::children::processes::{has_terminal, is_in_foreground};
+use folkmoot_system::signals::{has_terminal, is_in_foreground};
 use folkmoot_terminal::children::protocol::{Ending, Order};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;

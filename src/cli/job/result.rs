@@ -1,7 +1,6 @@
 //! The stdin, stdout and stderr of a task's command.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::os::fd::OwnedFd;
 
@@ -10,7 +9,6 @@ use folkmoot_core::crdt::value::LEVELS_MAX;
 use folkmoot_core::document::json::parse;
 use folkmoot_server::depth_of;
 use folkmoot_terminal::output::Output;
-use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempPath};
 use tokio::io::AsyncReadExt;
@@ -23,9 +21,9 @@ const START_BYTES: usize = 4 << 10;
 /// The end of stderr that is kept. The error of a task has at most 4 KiB.
 const END_BYTES: usize = 1 << 10;
 
-/// A file in memory with one line of JSON. A pipe would block the worker if the command did not read it.
+/// A file with one line of JSON. A pipe would block the worker if the command did not read it.
 pub fn payload_file(payload: &Value) -> io::Result<OwnedFd> {
-    let mut file = File::from(memfd_create("payload", MemfdFlags::CLOEXEC)?);
+    let mut file = folkmoot_system::files::scratch()?;
     file.write_all(format!("{payload}\n").as_bytes())?;
     file.rewind()?;
     Ok(file.into())

@@ -10,8 +10,8 @@ use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{Vm, VmRunRequest, VmStopRequest};
 use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_fleet::vms::VmError;
+use folkmoot_system::descendants::with_variables;
 use folkmoot_terminal::children::guard::FENCING_TOKEN;
-use folkmoot_terminal::children::processes::with_variables;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 

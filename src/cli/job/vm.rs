@@ -11,9 +11,10 @@ use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, Holding};
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{Vm, VmStopRequest};
 use folkmoot_core::clock::Millis;
+use folkmoot_system::signals::has_terminal;
 use folkmoot_terminal::api::ApiArg;
-use folkmoot_terminal::children::processes::{has_terminal, reap_orphans};
 use folkmoot_terminal::children::protocol::{Ending, Order};
+use folkmoot_terminal::children::reap_orphans;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use folkmoot_terminal::signals::Relay;
@@ -79,6 +80,10 @@ impl VmRunArgs {
 }
 
 pub async fn supervise(args: VmRunArgs, api: &ApiArg, client: &Client, output: Output) -> Result<(), Error> {
+    // Elsewhere, we could not be sure that no process of an earlier run is left.
+    folkmoot_system::needs_linux("the supervision of a VM").map_err(|cause| {
+        Error::Usage(format!("{cause}. Leave out the command, and renew the lease in your own program"))
+    })?;
     let lease = check_lease(args.lease).map_err(Error::Usage)?;
     if args.command.iter().any(|word| word == "-daemonize" || word == "--daemonize") {
         return Err(Error::Usage("the VM must stay in the foreground: leave out -daemonize".to_owned()));

@@ -3,13 +3,11 @@
 //! By default, a node trusts every user of its host, and a command trusts any process on the default port. A user who
 //! only adds an MCP server to a client has not agreed to these defaults.
 
-use std::path::Path;
-
 use folkmoot_client::Client;
 use folkmoot_node::LISTEN_FOR_OTHER_HOSTS;
+use folkmoot_system::sockets::users_of_port;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::listeners::{Listener, listeners};
 use folkmoot_terminal::local;
 use folkmoot_terminal::local::{CONFIG_FILE_DEFAULT, socket_path};
 use rustix::process::geteuid;
@@ -33,15 +31,16 @@ pub(super) fn check_working_dir() -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns a client for a trusted node: this user's node, the service, or a node that root runs.
+/// Returns a client for a trusted node: this user's node, the service, or a node that root runs. If the system
+/// does not tell who listens on the default port, only the socket is trusted.
 pub(super) fn local_client(api: &ApiArg) -> Result<Client, Error> {
-    let is_of_stranger = |it: &Listener| it.port == API_PORT_DEFAULT && ![0, geteuid().as_raw()].contains(&it.user);
-    if local::means_service() || !on_this_host().iter().any(is_of_stranger) {
+    let is_trusted = |user: &Option<u32>| [Some(0), Some(geteuid().as_raw())].contains(user);
+    if local::means_service() || users_of_port(API_PORT_DEFAULT).iter().all(is_trusted) {
         return api.client();
     }
     let Some(socket) = local::node()?.socket else {
         return Err(Error::Usage(format!(
-            "another user listens on the port {API_PORT_DEFAULT}, and the socket of your node is off. Remove the \
+            "the port {API_PORT_DEFAULT} may belong to another user, and the socket of your node is off. Remove the \
              setting `socket`, or name a node with --api"
         )));
     };
@@ -51,8 +50,7 @@ pub(super) fn local_client(api: &ApiArg) -> Result<Client, Error> {
 /// The flags for a node that `folkmoot mcp` starts. They replace only defaults, and never a setting of the user.
 pub(super) fn node_flags(Config { settings, given }: &Config) -> Vec<&'static str> {
     let is_default = |key: &'static str| given[key].origin == "default";
-    let listeners = on_this_host();
-    let is_taken = |port: u16| listeners.iter().any(|it| it.port == port);
+    let is_taken = |port: u16| !users_of_port(port).is_empty();
     let mut flags = Vec::new();
     // Without its socket, the node would also refuse its own user.
     if is_default("trust_loopback") && socket_path(settings.socket.as_deref(), &settings.data_dir).is_some() {
@@ -66,8 +64,4 @@ pub(super) fn node_flags(Config { settings, given }: &Config) -> Vec<&'static st
         flags.push("--listen=127.0.0.1:0");
     }
     flags
-}
-
-fn on_this_host() -> Vec<Listener> {
-    listeners(Path::new("/proc/self"))
 }

@@ -5,11 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use nix::sys::prctl::{get_thp_disable, set_thp_disable};
+use folkmoot_system::memory::{allow_huge_pages, allows_huge_pages};
+use folkmoot_system::process::Process;
 use parking_lot::Mutex;
 
 /// Huge pages start at this heap size. A smaller heap wastes too much memory: they added 70 MB to a heap of 48 MiB.
-const LARGE_KIB: u64 = 256 << 10;
+const LARGE_BYTES: u64 = 256 << 20;
 /// A node loads its data when it starts, so the first checks of the heap follow each other quickly.
 const CHECK_EVERY_MIN: Duration = Duration::from_millis(10);
 const CHECK_EVERY_MAX: Duration = Duration::from_secs(10);
@@ -19,14 +20,14 @@ static IS_SUSPENDED: Mutex<bool> = Mutex::new(false);
 
 /// Call this first: the process keeps each huge page that it has already touched.
 pub fn suspend() {
-    *IS_SUSPENDED.lock() = get_thp_disable() == Ok(false) && set_thp_disable(true).is_ok();
+    *IS_SUSPENDED.lock() = allows_huge_pages() && allow_huge_pages(false);
 }
 
 /// Restores the setting that the process started with.
 pub fn resume() {
     let mut is_suspended = IS_SUSPENDED.lock();
     if std::mem::take(&mut *is_suspended) {
-        let _ = set_thp_disable(false);
+        allow_huge_pages(true);
     }
 }
 
@@ -37,9 +38,9 @@ pub fn restored_for<T>(spawn: impl FnOnce() -> T) -> T {
     if !*is_suspended {
         return spawn();
     }
-    let _ = set_thp_disable(false);
+    allow_huge_pages(true);
     let spawned = spawn();
-    let _ = set_thp_disable(true);
+    allow_huge_pages(false);
     spawned
 }
 
@@ -48,13 +49,8 @@ pub async fn resume_when_large() {
     let start = Instant::now();
     while *IS_SUSPENDED.lock() {
         tokio::time::sleep((start.elapsed() / 8).clamp(CHECK_EVERY_MIN, CHECK_EVERY_MAX)).await;
-        if heap_kib().is_some_and(|kib| kib >= LARGE_KIB) {
+        if Process::THIS.allocated_bytes().is_some_and(|bytes| bytes >= LARGE_BYTES) {
             resume();
         }
     }
-}
-
-fn heap_kib() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB")?.trim().parse().ok())
 }

@@ -9,11 +9,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use folkmoot_core::engine::Replica;
+use folkmoot_system::process::Process;
 use parking_lot::Mutex;
 
-use super::process;
-
-/// Writers measure the memory at most this often. A measurement reads a file in `/proc`.
+/// Writers measure the memory at most this often. A measurement asks the kernel.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// A catch-up may always buffer this much, so that a node with a tiny budget still replicates.
 const STAGED_BYTES_MIN: usize = 64 << 20;
@@ -48,7 +47,7 @@ pub(crate) struct MemoryBudget {
 
 impl MemoryBudget {
     pub fn new(bytes: Option<u64>) -> Self {
-        let bytes = bytes.or_else(|| process::memory_bytes_max().map(default_budget));
+        let bytes = bytes.or_else(|| folkmoot_system::memory::bytes_max().map(default_budget));
         Self {
             bytes: bytes.and_then(|bytes| bytes.try_into().ok()).unwrap_or(usize::MAX),
             state_bytes: AtomicUsize::new(0),
@@ -75,7 +74,7 @@ impl MemoryBudget {
         let mut meter = self.meter.lock();
         if meter.at.is_none_or(|at| at.elapsed() >= MEASURE_EVERY) {
             let state = self.state_bytes.load(Relaxed);
-            meter.note(state, process::memory_bytes().map_or(state, |bytes| bytes as usize));
+            meter.note(state, Process::THIS.allocated_bytes().map_or(state, |bytes| bytes as usize));
             self.state_bytes_max.store(state.saturating_add(self.bytes).saturating_sub(meter.used), Relaxed);
         }
         meter.used

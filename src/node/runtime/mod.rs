@@ -20,7 +20,7 @@ pub mod metrics;
 pub mod names;
 pub(crate) mod open;
 pub(crate) mod pressure;
-pub mod process;
+pub(crate) mod process;
 pub(crate) mod requests;
 mod rest;
 pub mod ring;

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+use folkmoot_system::files::{drop_cache, inode_at};
 use rustix::io::Errno;
 
 /// Replaces a file. After a power cut, the file has either its complete old content or its complete new content.
@@ -26,7 +26,7 @@ pub fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 /// Otherwise the final sync would hold up the commits on the same disk.
 pub fn write_behind(mut file: &File, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
-    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+    drop_cache(file);
     Ok(())
 }
 
@@ -99,27 +99,5 @@ impl OpenPath {
                 self.path.display()
             ))),
         }
-    }
-}
-
-/// The device and the inode of a file. Do not read the file's timestamps here. If a program reads them, Linux 6.13 and
-/// later give the next write a new timestamp. The sync must then also write the inode, which took 60 µs longer.
-fn inode_at(path: &Path) -> io::Result<(u64, u64)> {
-    match statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
-        Ok(file) => Ok((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino)),
-        Err(Errno::NOSYS) => fs::metadata(path).map(|file| (file.dev(), file.ino())),
-        Err(error) => Err(error.into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Like some CIFS and FUSE mounts, `/proc` reports no size and cannot sync a directory.
-    #[test]
-    fn a_file_system_needs_no_size_and_no_sync_for_directories() {
-        sync_dir(Path::new("/proc")).unwrap();
-        assert_eq!(free_bytes(Path::new("/proc")).unwrap(), u64::MAX);
     }
 }

@@ -71,7 +71,11 @@ impl Local {
     /// Keeps only the address. The route back may use another interface.
     fn of(message: ControlMessageOwned) -> Option<Self> {
         match message {
-            ControlMessageOwned::Ipv4PacketInfo(info) => Some(Self::V4(in_pktinfo { ipi_ifindex: 0, ..info })),
+            ControlMessageOwned::Ipv4PacketInfo(info) => {
+                // macOS fills in only the address from the packet's header.
+                let ipi_spec_dst = if info.ipi_spec_dst.s_addr == 0 { info.ipi_addr } else { info.ipi_spec_dst };
+                Some(Self::V4(in_pktinfo { ipi_ifindex: 0, ipi_spec_dst, ..info }))
+            }
             ControlMessageOwned::Ipv6PacketInfo(info) => Some(Self::V6(in6_pktinfo { ipi6_ifindex: 0, ..info })),
             _ => None,
         }

@@ -12,11 +12,12 @@ use std::time::Duration;
 use clap::Args;
 use folkmoot_contract::boot_clock::{boot_time, sleep_until};
 use folkmoot_node::runtime::huge_pages;
+use folkmoot_system::descendants::{Descendants, adopt_orphans};
+use folkmoot_system::process::{program, rename};
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, setpgid, wait};
 use tokio::signal::unix::{self, SignalKind};
 
 use super::cannot_run;
-use super::processes::{adopt_orphans, signal_descendants};
 use super::protocol::{Assignment, Channel, Ending, Order, Report};
 use crate::exit::Error;
 use crate::signals::Relay;
@@ -27,8 +28,6 @@ pub const FENCING_TOKEN: &str = "FOLKMOOT_FENCING_TOKEN";
 pub const NAME: &str = "lease-guard";
 /// The pause between two rounds of SIGKILL. A process may have started another one during the last round.
 pub const KILL_AGAIN: Duration = Duration::from_millis(50);
-/// This path names the running program, even after an upgrade has replaced its file.
-pub const PROGRAM: &str = "/proc/self/exe";
 /// The deadline of a command that has none.
 pub const NEVER: Duration = Duration::from_millis(u64::MAX);
 /// After the end of the command, a holder that works ends the guard within this time.
@@ -57,7 +56,7 @@ pub fn command(
     adopt_orphans()?;
     let (channel, socket) = Channel::to_guard(stdin)?;
     let stop_at_ms = stop_at.unwrap_or(NEVER).as_millis();
-    let mut command = tokio::process::Command::new(PROGRAM);
+    let mut command = tokio::process::Command::new(program()?);
     command.arg0(NAME).arg("guard").arg(format!("--stop-at-ms={stop_at_ms}"));
     command.arg(format!("--grace-ms={}", grace.as_millis())).stdin(socket);
     Ok((command, channel))
@@ -66,7 +65,7 @@ pub fn command(
 pub async fn guard(args: GuardArgs) -> Result<(), Error> {
     // The holder decides what a signal means. The guard only has to survive it.
     let _signals = Relay::listen()?;
-    let _ = std::fs::write("/proc/self/comm", NAME);
+    rename(NAME);
     run(args).await.map_err(|error| Error::Failed(format!("cannot guard the command: {error}")))
 }
 
@@ -81,7 +80,10 @@ async fn run(args: GuardArgs) -> io::Result<()> {
     let started = if boot_time() < stop_at { start(&command, args.terminal, stdin) } else { Err(Ending::NotStarted) };
     let ended = match started {
         Ok(command) => {
-            let guard = Guard { command, stop_at, grace, ended: None, kill_at: None, is_stopped: false };
+            holder.send(&Report::Started(command.as_raw_pid())).await;
+            let mut all = Descendants::default();
+            all.follow(command);
+            let guard = Guard { command, all, stop_at, grace, ended: None, kill_at: None, is_stopped: false };
             guard.watch(&mut holder, children).await
         }
         Err(ending) => Report::Ended { ending, had_leftovers: false },
@@ -90,7 +92,7 @@ async fn run(args: GuardArgs) -> io::Result<()> {
     let Some(report) = report else { return Ok(()) };
     tokio::time::sleep(HOLDER_TIME).await;
     // The holder is dead or paused. Without the variable, nobody takes this process for a part of the command.
-    Err(Command::new(PROGRAM).arg0(NAME).args(report).env_remove(FENCING_TOKEN).stdout(Stdio::null()).exec())
+    Err(Command::new(program()?).arg0(NAME).args(report).env_remove(FENCING_TOKEN).stdout(Stdio::null()).exec())
 }
 
 fn start(words: &[OsString], uses_terminal: bool, stdin: OwnedFd) -> Result<Pid, Ending> {
@@ -112,6 +114,7 @@ fn start(words: &[OsString], uses_terminal: bool, stdin: OwnedFd) -> Result<Pid,
 /// All times are boot times.
 struct Guard {
     command: Pid,
+    all: Descendants,
     stop_at: Duration,
     grace: Duration,
     /// How and when the first process of the command has ended.
@@ -126,8 +129,12 @@ impl Guard {
     /// Returns when no process of the command is left.
     async fn watch(mut self, holder: &mut Channel, mut children: unix::Signal) -> Report {
         let mut has_holder = true;
-        while self.reap() {
-            let wake_at = self.enforce();
+        loop {
+            let wake_at = match self.reap() {
+                true => self.enforce(),
+                false if self.all.has_orphans() => self.enforce().min(boot_time() + KILL_AGAIN),
+                false => break,
+            };
             tokio::select! {
                 biased;
                 order = holder.receive::<Order>(), if has_holder => {
@@ -173,7 +180,7 @@ impl Guard {
             None => due,
             Some(kill_at) if now < kill_at => kill_at,
             Some(_) => {
-                signal_descendants(&[Signal::KILL]);
+                self.all.signal(&[Signal::KILL]);
                 now + KILL_AGAIN
             }
         }
@@ -187,9 +194,9 @@ impl Guard {
             Order::ShutDown => _ = [Signal::TERM, Signal::CONT].map(|signal| kill_process(self.command, signal)),
             Order::Signal(number) => match Signal::from_named_raw(number) {
                 Some(signal @ (Signal::TERM | Signal::INT | Signal::QUIT)) => {
-                    _ = signal_descendants(&[signal, Signal::CONT])
+                    _ = self.all.signal(&[signal, Signal::CONT])
                 }
-                Some(signal @ (Signal::STOP | Signal::CONT)) => _ = signal_descendants(&[signal]),
+                Some(signal @ (Signal::STOP | Signal::CONT)) => _ = self.all.signal(&[signal]),
                 Some(signal) if self.ended.is_none() => _ = kill_process(self.command, signal),
                 _ => {}
             },
@@ -206,7 +213,7 @@ impl Guard {
         (self.kill_at, self.is_stopped) = (Some(kill_at), self.ended.is_none());
         // After a suspend, the lease may be over. Then the command gets no time to clean up.
         if now < kill_at {
-            signal_descendants(&[Signal::TERM, Signal::CONT]);
+            self.all.signal(&[Signal::TERM, Signal::CONT]);
         }
     }
 }

@@ -11,6 +11,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
 };
@@ -43,6 +44,8 @@ pub enum Order {
 pub enum Report {
     /// The guard sends this before it starts the command. Without this message, the command has certainly not run.
     Starting,
+    /// The id of the first process. Where the holder cannot adopt the processes of a dead guard, it needs this id.
+    Started(i32),
     /// No process of the command is left. `had_leftovers` is true if the guard stopped processes that the command left
     /// behind.
     Ended { ending: Ending, had_leftovers: bool },
@@ -87,12 +90,14 @@ impl Channel {
         let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
-        rustix::net::recvmsg(&socket, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+        rustix::net::recvmsg(&socket, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?;
         let stdin = control.drain().find_map(|message| match message {
             RecvAncillaryMessage::ScmRights(mut files) => files.next(),
             _ => None,
         });
-        Ok((Self::on(socket)?, stdin.ok_or(io::ErrorKind::InvalidData)?))
+        let stdin = stdin.ok_or(io::ErrorKind::InvalidData)?;
+        fcntl_setfd(&stdin, FdFlags::CLOEXEC)?;
+        Ok((Self::on(socket)?, stdin))
     }
 
     /// Errors are ignored. If the other process has ended, [`Channel::receive`] shows it.

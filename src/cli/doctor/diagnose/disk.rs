@@ -13,7 +13,7 @@ const FREE_BYTES_LOW: u64 = 1 << 30;
 const SYNC_MS_SLOW: f64 = 50.0;
 
 const IN_MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
-const ON_NETWORK: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "virtiofs"];
+const ON_NETWORK: [&str; 8] = ["nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "ceph", "virtiofs"];
 const OF_CONTAINERS: [&str; 2] = ["overlay", "fuse.fuse-overlayfs"];
 
 pub fn space(mount: &Probe<Mount>, has_checkpoints: bool) -> Finding {

@@ -83,7 +83,7 @@ impl NodeFacts {
         let of_process = presence.clone();
         let (has_key, process, files, sync_ms, seeds, lives, failure, has_read_only_checkpoints) = tokio::join!(
             with(settings, check_keys),
-            bounded(move || Process::read(&of_process)),
+            bounded(move || of_process.inspect()),
             with(settings, Files::read),
             with(settings, |settings| sync_time_ms(&settings.data_dir)),
             Seed::try_all(settings, &presence),

@@ -2,7 +2,7 @@
 //! metadata is read.
 
 use std::collections::VecDeque;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, Metadata};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,8 @@ use std::time::Instant;
 
 use folkmoot_node::store;
 use folkmoot_node::store::{OpenError, StoreFormat};
-use rustix::fs::{Access, Mode, OFlags};
+use folkmoot_system::files::mount_of;
+use rustix::fs::Access;
 use serde::Serialize;
 
 use super::bounded::Probe;
@@ -163,9 +164,7 @@ impl Listing {
 impl Mount {
     fn read(dir: &Path) -> Probe<Self> {
         let read = || -> io::Result<Self> {
-            let (space, mounts) = (rustix::fs::statvfs(dir)?, fs::read("/proc/self/mounts")?);
-            let found = mount_of(&fs::canonicalize(dir)?, &String::from_utf8_lossy(&mounts));
-            let (point, kind) = found.unwrap_or_default();
+            let (space, (point, kind)) = (rustix::fs::statvfs(dir)?, mount_of(dir)?.unwrap_or_default());
             let [free_bytes, total_bytes] = [space.f_bavail, space.f_blocks].map(|n| n.saturating_mul(space.f_frsize));
             Ok(Self { kind, point, device: fs::metadata(dir)?.dev(), free_bytes, total_bytes })
         };
@@ -173,22 +172,11 @@ impl Mount {
     }
 }
 
-/// The mount point and the type of the file system. A later mount hides an earlier one.
-fn mount_of(dir: &Path, mounts: &str) -> Option<(PathBuf, String)> {
-    let parse = |line: &str| {
-        let mut columns = line.split(' ').skip(1);
-        Some((PathBuf::from(columns.next()?.replace("\\040", " ")), columns.next()?.to_owned()))
-    };
-    let above = mounts.lines().filter_map(parse).filter(|(point, _)| dir.starts_with(point));
-    above.max_by_key(|(point, _)| point.as_os_str().len())
-}
-
-/// Measures a write of 4 KiB with its sync. The file has no name (`O_TMPFILE`), so even a crash leaves nothing behind.
+/// Measures a write of 4 KiB with its sync. The file has no name, so even a crash leaves nothing behind.
 pub(super) fn sync_time_ms(data_dir: &Path) -> Probe<f64> {
     let (dir, ..) = nearest(data_dir)?;
     let measure = || -> io::Result<f64> {
-        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut file = File::from(rustix::fs::open(&dir, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut file = tempfile::tempfile_in(&dir)?;
         let mut times = [0.0; SYNCS];
         for time in &mut times {
             let start = Instant::now();
@@ -200,17 +188,4 @@ pub(super) fn sync_time_ms(data_dir: &Path) -> Probe<f64> {
         Ok(times[SYNCS / 2])
     };
     measure().map_err(|error| format!("cannot write an unnamed file in {}: {error}", dir.display()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_innermost_and_latest_mount_counts() {
-        let mounts =
-            "/dev/a / ext4 rw 0 0\nx /my\\040data autofs rw 0 0\nh:/ /my\\040data nfs4 rw 0 0\nt /my tmpfs rw 0 0";
-        let kind = |dir: &str| mount_of(Path::new(dir), mounts).unwrap().1;
-        assert_eq!([kind("/my data/node"), kind("/my/node"), kind("/mystery")], ["nfs4", "tmpfs", "ext4"]);
-    }
 }

@@ -24,7 +24,7 @@ impl Host {
     pub async fn read() -> Self {
         Self {
             system: System::long_os_version().ok(),
-            kernel: std::fs::read_to_string("/proc/sys/kernel/osrelease").ok().map(|text| text.trim().to_owned()),
+            kernel: System::kernel_version().ok(),
             architecture: std::env::consts::ARCH,
             cpus: std::thread::available_parallelism().ok().map(usize::from),
             load_1m: System::load_average().ok().map(|load| load.one),

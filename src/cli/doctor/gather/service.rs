@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use folkmoot_system::process::Process;
 use folkmoot_terminal::local::SERVICE_CONFIG_FILE;
 use rustix::fs::StatVfsMountFlags;
 
@@ -35,8 +36,8 @@ pub(super) async fn has_read_only_checkpoints(config: &Config, presence: &Presen
     let (Presence::Runs { pid: Some(pid) }, Some(place)) = (presence, &config.settings.checkpoint_to) else {
         return false;
     };
-    let (root, place) = (PathBuf::from(format!("/proc/{pid}/root")), PathBuf::from(place));
-    bounded(move || Ok(is_read_only(&root, &place))).await == Ok(Some(true))
+    let (root, place) = (Process::of(*pid).kernel_file("root"), PathBuf::from(place));
+    bounded(move || Ok(root.and_then(|root| is_read_only(&root, &place)))).await == Ok(Some(true))
 }
 
 /// `root` leads into the mounts of another process. The directory may not exist yet, and a link would lead back out.

@@ -7,14 +7,14 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use folkmoot_system::files::{drop_cache, mount_id};
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::error::{CheckpointsError, Result};
 use super::threads::{LONG, SHORT, Threads};
@@ -218,10 +218,7 @@ pub(super) async fn gather(pieces: &mut Pieces<'_>, len: usize) -> io::Result<Ve
 
 fn check_mount(dir: &Path, file: &Path) -> io::Result<()> {
     let dir = std::path::absolute(dir)?;
-    // A bind mount can have the device of its parent. Linux before 5.8 has no mount ids.
-    let mount_id = |path| statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).map_or(0, |file| file.stx_mnt_id);
-    let existing = dir.ancestors().filter_map(|path| Some((path, (fs::metadata(path).ok()?.dev(), mount_id(path)))));
-    let existing = Vec::from_iter(existing);
+    let existing = Vec::from_iter(dir.ancestors().filter_map(|path| Some((path, mount_id(path)?))));
     let mount = existing.chunk_by(|a, b| a.1 == b.1).next().and_then(<[_]>::last).map_or(&*dir, |(path, _)| *path);
     let known = fs::read(file).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes)));
     match known {
@@ -287,7 +284,7 @@ fn write_piece(dir: &Path, path: &Path, file: Option<File>, bytes: &[u8]) -> io:
     }
     file.sync_all()?;
     // The verification should read the disk, not the cache of the operating system.
-    let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
+    drop_cache(&file);
     Ok(None)
 }
 
@@ -315,8 +312,8 @@ mod tests {
         assert!(check_mount(&mounted.join("cluster"), &file).unwrap_err().to_string().contains("no longer mounted"));
         check_mount(&dir.path().join("elsewhere"), &file).unwrap();
         check_mount(&mounted.join("cluster"), &file).unwrap();
-        check_mount(Path::new("/proc/self"), &file).unwrap();
-        assert_eq!(fs::read_to_string(&file).unwrap(), "/proc");
+        check_mount(Path::new("/dev/backup"), &file).unwrap();
+        assert_eq!(fs::read_to_string(&file).unwrap(), "/dev");
     }
 
     #[test]

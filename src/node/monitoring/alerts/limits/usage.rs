@@ -10,6 +10,7 @@ use folkmoot_core::engine::Replica;
 use folkmoot_fleet::alerts::Condition;
 use folkmoot_fleet::capacity::{self, Capacity, PLACED_MAX, RIGHTS_MAX, SETTLED_MAX};
 use folkmoot_fleet::{Host, messages, services, vms, workers};
+use folkmoot_system::files::{open_count, open_limit};
 use parking_lot::Mutex;
 use serde_json::Value as Json;
 
@@ -24,7 +25,6 @@ use crate::monitoring::alerts::inspection::condition;
 use crate::runtime::disk_budget::DISK_BYTES_MAX;
 use crate::runtime::driver::FREE_BYTES_MIN;
 use crate::runtime::metrics::{Metric, gauge, labelled};
-use crate::runtime::process;
 use crate::runtime::ring::WATCHES_MAX;
 
 /// The number of VMs to visit while writers wait.
@@ -135,7 +135,7 @@ fn of_host(monitor: &Monitor) -> impl Iterator<Item = Usage> {
         (max.saturating_sub(free.saturating_sub(FREE_BYTES_MIN)), max)
     });
     let memory = Some((monitor.node.inner.memory.measure() as u64, monitor.node.inner.memory.bytes as u64));
-    let files = process::open_files().zip(process::open_files_max());
+    let files = open_count().zip(open_limit());
     let all = [
         (Limit::Disk, disk),
         (Limit::DiskBudget, monitor.node.inner.disk_budget.usage()),

@@ -1,0 +1,31 @@
+//! Everything that differs between Linux and macOS. No other crate asks on which system it runs, or reads `/proc`.
+//!
+//! Where Linux offers more than POSIX, a function has a second, *portable* version. macOS uses that one, and so does
+//! Linux with the feature `portable`. Prefer `if IS_PORTABLE` to `cfg`, because then each build checks both versions.
+//!
+//! | | |
+//! |---|---|
+//! | [`clock`] | the clock of leases |
+//! | [`descendants`] | finds and signals the processes of a command |
+//! | [`files`] | caches, inodes, mounts, and the limit of open files |
+//! | [`inspection`] | what the doctor reads about another process |
+//! | [`memory`] | the memory of the host, and huge pages |
+//! | [`process`] | the resources that a process uses, and the name of this one |
+//! | [`signals`] | signals, and the terminal that sends them |
+//! | [`sockets`] | the owners of ports, sockets that are found by name, and waiting for many sockets |
+
+pub mod clock;
+pub mod descendants;
+pub mod files;
+pub mod inspection;
+pub mod memory;
+pub mod process;
+pub mod signals;
+pub mod sockets;
+
+const IS_PORTABLE: bool = cfg!(portable);
+
+/// Refuses a feature that only Linux has. The error says that `what` needs Linux.
+pub fn needs_linux(what: &str) -> Result<(), String> {
+    if IS_PORTABLE { Err(format!("{what} needs Linux")) } else { Ok(()) }
+}
