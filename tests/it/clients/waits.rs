@@ -83,6 +83,7 @@ async fn a_lock_does_not_wait_for_itself() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
 async fn a_limited_wait_ends_at_a_frozen_node() {
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let nodes = Client::new(&frozen.local_addr().unwrap().to_string()).unwrap().failover();

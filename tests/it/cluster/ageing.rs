@@ -87,11 +87,8 @@ async fn sent_bytes(cluster: &Cluster) -> f64 {
 
 /// The bytes that the first node has sent, and the processor time of all nodes in ms.
 async fn costs(cluster: &Cluster) -> [f64; 2] {
-    let ticks = cluster.running().map(|node| {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", node.pid())).unwrap();
-        stat.rsplit(") ").next().unwrap().split(' ').skip(11).take(2).map(|n| n.parse::<f64>().unwrap()).sum::<f64>()
-    });
-    [sent_bytes(cluster).await, 10.0 * ticks.sum::<f64>()]
+    let seconds = cluster.running().map(|node| folkmoot_lab::processes::processor_s(node.pid()).unwrap());
+    [sent_bytes(cluster).await, 1e3 * seconds.sum::<f64>()]
 }
 
 async fn costs_of(cluster: &Cluster, work: impl Future) -> [f64; 2] {

@@ -9,7 +9,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::commands::doctor::{TIME_MAX, settings};
-use crate::harness::{Cluster, Ended, Launch, eventually, program, run_with_input};
+use crate::harness::{Cluster, Ended, Launch, eventually, process, program, run_with_input};
 
 /// Makes a bundle for a node.
 pub async fn bundle(launch: &Launch, file: &Path, more: &[&str], variables: &[(&str, &str)]) -> Ended {
@@ -41,6 +41,7 @@ fn missing(files: &BTreeMap<String, String>) -> BTreeMap<String, String> {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: the doctor inspects the process of the node")]
 async fn a_bundle_has_all_parts_and_no_planted_marker() {
     let cluster = Cluster::start(2).await;
     // The full report of this partition has the values.
@@ -87,12 +88,12 @@ async fn a_bundle_has_all_parts_and_no_planted_marker() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: the doctor inspects the process of the node")]
 async fn a_bundle_of_a_hung_or_dead_node_says_what_is_missing() {
     let mut cluster = Cluster::start(1).await;
     let (launch, hung, dead) = (cluster[0].launch.clone(), cluster.dir().join("hung"), cluster.dir().join("dead"));
     cluster[0].freeze();
-    let status = async || fs::read_to_string(format!("/proc/{}/status", cluster[0].pid())).unwrap();
-    eventually("the pause", status, |status| status.contains("State:\tT")).await;
+    eventually("the pause", async || process::is_paused(cluster[0].pid()), |is_paused| *is_paused).await;
     bundle(&launch, &hung, &[], &[]).await.ok();
     let files = unpack(&hung);
     assert!(missing(&files)["status.json"].contains("no answer within 5 s"), "{files:?}");

@@ -62,6 +62,7 @@ fn modified(dir: &Path) -> Vec<(PathBuf, SystemTime)> {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: elsewhere, even a file without a name touches its directory")]
 async fn before_the_first_start_it_finds_a_taken_port_and_creates_nothing() {
     let cluster = Cluster::empty().await;
     let launch = cluster.next("sled").joining(&format!("/ip4/127.0.0.1/tcp/{}", free_port()));
@@ -121,6 +122,7 @@ async fn with_only_an_address_it_examines_the_node_at_that_address() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: the doctor inspects the process of the node")]
 async fn it_follows_a_cluster_from_health_to_the_loss_of_its_quorum() {
     let mut cluster = Cluster::empty().await;
     for _ in 0..3 {
@@ -162,6 +164,7 @@ async fn it_follows_a_cluster_from_health_to_the_loss_of_its_quorum() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: the doctor inspects the process of the node")]
 async fn it_finds_a_low_limit_and_a_replaced_program_of_the_running_node() {
     let cluster = Cluster::empty().await;
     // A hard link must be on the same file system as the program.

@@ -11,7 +11,9 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::files;
-use crate::harness::{Cluster, Http, LIMIT, Launch, Node, Reaped, eventually, program_at, program_path, until};
+use crate::harness::{
+    Cluster, Http, LIMIT, Launch, Node, Reaped, eventually, process, program_at, program_path, until,
+};
 
 const HOSTS: usize = 5;
 /// The host that is off during the upgrade.
@@ -371,7 +373,7 @@ async fn a_working_cluster_is_upgraded_host_by_host() {
     }
 
     let (starts, log) = (lines(&dir, "vm-starts"), lines(&dir, "commands.log"));
-    assert!(starts.len() == 1 && Path::new("/proc").join(&starts[0]).exists(), "{starts:?} {log:#?}");
+    assert!(starts.len() == 1 && process::runs(starts[0].parse().unwrap()), "{starts:?} {log:#?}");
     assert!(commands.iter_mut().all(|command| command.0.try_wait().unwrap().is_none()), "{log:#?}");
     let tokens = Vec::from_iter(lines(&dir, "grants").iter().map(|token| token.parse::<u64>().unwrap()));
     assert!(tokens.is_sorted_by(|a, b| a < b) && lines(&dir, "overlaps").is_empty(), "{tokens:?}");

@@ -5,7 +5,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use folkmoot_node::monitoring::alerts::limits::Limit;
-use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::{Value, json};
 
 use super::alerts::{read, with_file};
@@ -82,6 +81,7 @@ async fn a_split_vm_fires_on_each_node_until_somebody_follows_the_advice() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
 async fn a_vm_fires_while_its_lease_is_over_and_nobody_runs_it() {
     let cluster = start("vm_down.for = '0s'", &[]).await;
     let node = &cluster[0];
@@ -232,15 +232,20 @@ async fn a_limit_fires_at_four_fifths_and_not_below() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it lowers the limit of another process")]
 async fn open_watches_fill_a_limit_of_the_api_and_one_of_the_process() {
     let cluster = start("limit_near.for = '0s'", &[]).await;
     let (node, mut watches) = (&cluster[0], Vec::new());
     for _ in 0..310 {
         watches.push(node.http.open("/v1/watch?prefix=things/", &[]).await);
     }
-    let open = node.http.metric("process_open_fds").await as u64;
-    let limit = Rlimit { current: Some(open + 40), ..getrlimit(Resource::Nofile) };
-    prlimit(Pid::from_raw(node.pid().cast_signed()), Resource::Nofile, limit).unwrap();
+    #[cfg(not(portable))]
+    {
+        use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+        let open = node.http.metric("process_open_fds").await as u64;
+        let limit = Rlimit { current: Some(open + 40), ..getrlimit(Resource::Nofile) };
+        prlimit(Pid::from_raw(node.pid().cast_signed()), Resource::Nofile, limit).unwrap();
+    }
     firing(node, &["limit_near http_watches", "limit_near open_files"], 98).await;
     drop(watches);
     all_end(node, 2).await;
@@ -338,6 +343,7 @@ async fn promtool_accepts_the_metrics_and_the_queries_of_the_panels() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it counts the threads of the node")]
 async fn the_metrics_of_the_process_have_the_standard_units() {
     let now_s = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
     let (before_s, cluster) = (now_s(), start("", &[]).await);

@@ -41,6 +41,7 @@ impl Volume {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it asks for the path of an open file")]
 async fn each_kind_of_secret_works_in_a_volume_before_and_after_an_update() {
     let mut cluster = Cluster::empty().await;
     let volume = Volume(cluster.dir().join("volume"));

@@ -97,7 +97,7 @@ async fn a_new_node_joins_without_a_second_copy_of_the_state() {
     new.http.put("next/write", json!({})).await.ok();
     let (written, redo) = (start.elapsed(), new.launch.data_dir.join("store/REDO"));
     until("the end of the flush", limit, async || if redo.exists() { Err("it runs".into()) } else { Ok(()) }).await;
-    let peak = folkmoot_lab::processes::peak_allocated_bytes(new.pid()).unwrap() as usize >> 20;
+    let peak = folkmoot_system::process::Process::of(new.pid()).peak_allocated_bytes().unwrap() as usize >> 20;
     eprintln!("joined: {joined:.1?}; first write: {written:.1?}; flushed: {:.1?}; peak: {peak} MiB", start.elapsed());
     assert!(peak <= mib * 3 / 2 + 256);
 }

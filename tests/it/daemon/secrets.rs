@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::commands::bundle::{bundle, unpack};
 use crate::harness::files::below;
-use crate::harness::{Cluster, LIMIT, Launch, Node, run_with_input};
+use crate::harness::{Cluster, LIMIT, Launch, Node, process, run_with_input};
 
 /// A leak counts if it has this many consecutive bytes of a secret.
 const PIECE_BYTES: usize = 12;
@@ -130,7 +130,7 @@ async fn planted_secrets_appear_in_no_output() {
     outputs.add("bundle", both);
     for node in &mut cluster.nodes {
         outputs.add("metrics", node.http.get("/metrics").await.body);
-        outputs.add("process list", fs::read(format!("/proc/{}/cmdline", node.pid())).unwrap());
+        outputs.add("process list", process::arguments(node.pid()));
         // A node saves its history when it stops.
         node.stop().await;
         outputs.add("log", node.stderr() + &node.ready_line);

@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::harness::{Cluster, Node, eventually, free_port};
+use crate::harness::{Cluster, Node, eventually, free_port, process};
 
 mod faults;
 
@@ -148,6 +148,7 @@ async fn each_change_shows_on_every_node_and_a_flapping_service_keeps_its_breake
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it has huge pages")]
 async fn a_check_command_does_not_inherit_the_huge_page_setting_of_the_allocator() {
     let test = std::process::id();
     let compare = format!(r#"test "$(grep THP_ /proc/$$/status)" = "$(grep THP_ /proc/{test}/status)""#);
@@ -229,8 +230,7 @@ async fn a_recovery_command_runs_with_a_growing_backoff_and_a_hanging_command_is
 
     all_show(&cluster, "hanging", |it| it["last_check"]["answer"]["outcome"] == "timed_out").await;
     let first = lines(&pids).remove(0);
-    let state = async || std::fs::read_to_string(format!("/proc/{first}/stat")).ok();
-    eventually("the end of the child", state, |stat| stat.as_ref().is_none_or(|stat| stat.contains(") Z "))).await;
+    eventually("the end of the child", async || process::runs(first.parse().unwrap()), |runs| !runs).await;
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ mod events;
 pub mod files;
 mod http;
 mod node;
+pub mod process;
 mod wait;
 
 pub use cluster::{Cluster, DIGESTS_TIMEOUT, JOIN_TIMEOUT};

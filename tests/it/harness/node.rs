@@ -302,9 +302,7 @@ impl Node {
 
     /// The resident memory of the process.
     pub fn memory_bytes(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
-        let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
-        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
+        folkmoot_system::process::Process::of(self.pid()).resident_bytes().unwrap()
     }
 }
 

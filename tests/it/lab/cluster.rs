@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout_at;
 
-use crate::harness::{Cluster, Ended, Http, LIMIT, Reaped, program, run, run_with_input, stays, until};
+use crate::harness::{Cluster, Ended, Http, LIMIT, Reaped, process, program, run, run_with_input, stays, until};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 /// Without a cut, a write reaches the other nodes within milliseconds.
@@ -104,10 +104,8 @@ async fn ask(login: &Path, request: &str) -> Ended {
     run_with_input(&args, &[("XDG_RUNTIME_DIR", login.to_str().unwrap())], "", PATIENCE).await
 }
 
-/// The state of a node's process in `/proc`. `None` if the process has ended.
-fn process_state(node: &Value) -> Option<char> {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", node["pid"].as_u64().unwrap())).ok()?;
-    stat.rsplit_once(") ")?.1.chars().next().filter(|state| *state != 'Z')
+fn pid_of(node: &Value) -> u32 {
+    node["pid"].as_u64().unwrap().try_into().unwrap()
 }
 
 #[tokio::test]
@@ -129,7 +127,7 @@ async fn each_command_causes_its_fault() {
     for request in ["kill node-1", "kill node-3"] {
         local.prints(request, "killed node-").await;
     }
-    assert_eq!(process_state(&local.nodes[2]), None);
+    assert!(!process::runs(pid_of(&local.nodes[2])));
     assert!(ask(dir.path(), "pause node-3").await.failed(1).contains("cluster start node-3"));
     for request in ["start node-1", "start node-3"] {
         local.prints(request, "started node-").await;
@@ -142,7 +140,7 @@ async fn each_command_causes_its_fault() {
 
     // The cut begins while its only enforcing end is paused, and a write waits in that node's socket.
     local.prints("pause node-3", "paused node-3").await;
-    assert_eq!(process_state(&local.shows(|nodes| nodes[2]["state"] == "paused").await[2]), Some('T'));
+    assert!(process::is_paused(pid_of(&local.shows(|nodes| nodes[2]["state"] == "paused").await[2])));
     assert!(ask(dir.path(), "settle").await.failed(1).contains("node-3 is paused"));
     local.prints("cut node-1,node-2 node-3 --one-way", "cut the messages from node-1,node-2 to node-3").await;
     local.http(0).put("notes/dropped", json!({ "n": 1 })).await.ok();
@@ -188,10 +186,10 @@ async fn a_command_finds_its_cluster_and_kill_9_leaves_nothing() {
 
     let paused = ask(login, &format!("pause node-1 {long} --json")).await.json();
     assert_eq!(paused, json!({ "command": "pause", "message": "paused node-1" }));
-    let node = second.nodes[0].clone();
-    assert_eq!(process_state(&node), Some('T'));
+    let node = pid_of(&second.nodes[0]);
+    assert!(process::is_paused(node));
     second.end(Signal::KILL).await;
-    until("the paused node ends", PATIENCE, async || process_state(&node).map_or(Ok(()), |it| Err(it.into()))).await;
+    until("the paused node ends", PATIENCE, async || (!process::runs(node)).then_some(()).ok_or(String::new())).await;
     assert!(ask(login, &format!("heal {long}")).await.failed(1).contains("no cluster runs in"));
     first.prints("settle", "settled after").await;
     assert_eq!(first.end(Signal::INT).await, Some(0));

@@ -5,3 +5,4 @@ pub mod links;
 pub mod mentions;
 pub mod pages;
 pub mod skips;
+pub mod systems;

@@ -19,10 +19,10 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::harness::files::below;
-use crate::harness::{Cluster, free_port};
+use crate::harness::{Cluster, free_port, process};
 
 /// The commands of a page mostly wait, so several pages run at once.
 const PAGES_AT_ONCE: usize = 3;
@@ -203,15 +203,11 @@ impl Page {
         let last_start = fs::metadata(self.dir.path().join("beside")).and_then(|file| file.modified()).ok()?;
         std::thread::sleep(FAILS_WITHIN.saturating_sub(last_start.elapsed().unwrap_or_default()));
         let killed = self.pids("killed");
-        let index = self.pids("beside").iter().position(|pid| !runs(*pid) && !killed.contains(pid))?;
+        let runs = |pid: &Pid| process::runs(pid.as_raw_pid().cast_unsigned());
+        let index = self.pids("beside").iter().position(|pid| !runs(pid) && !killed.contains(pid))?;
         let log = fs::read_to_string(self.dir.path().join("beside.log")).unwrap_or_default();
         Some(format!("{}: background command number {} ended without Ctrl-C:\n{log}", self.name, index + 1))
     }
-}
-
-/// A process that has ended stays in `/proc` with the state `Z`, until its parent waits for it.
-fn runs(pid: Pid) -> bool {
-    fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
 impl Drop for Page {
@@ -222,7 +218,7 @@ impl Drop for Page {
         }
         // The data directory is removed next, so wait until nobody writes there.
         for _ in 0..200 {
-            if pids.iter().all(|pid| !Path::new(&format!("/proc/{}", pid.as_raw_nonzero())).exists()) {
+            if pids.iter().all(|pid| test_kill_process(*pid).is_err()) {
                 return;
             }
             std::thread::sleep(Duration::from_millis(50));

@@ -249,13 +249,13 @@ async fn a_lost_cluster_is_restored_from_s3() {
 
 #[tokio::test]
 async fn a_node_stops_while_its_destination_hangs() {
-    use rustix::fs::{CWD, Mode, OFlags};
+    use rustix::fs::{Mode, OFlags};
     let mut cluster = Cluster::start_on(&["sled"]).await;
     let [_, file] = create(&cluster[0], true).await;
     cluster[0].stop().await;
     // A read of an empty pipe blocks, like a read from a file server that is away.
     fs::remove_file(&file).unwrap();
-    rustix::fs::mkfifoat(CWD, &file, Mode::RWXU).unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(&file).status().unwrap().success());
     cluster.restart(0).await;
     let open = async || rustix::fs::open(&file, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
     let _pipe = until("the node reads the pipe", LIMIT, async || open().await.map_err(|error| error.to_string())).await;

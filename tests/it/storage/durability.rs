@@ -396,3 +396,12 @@ async fn write_in_memory(http: &Http, client: usize) -> Vec<String> {
     }
     acknowledged
 }
+
+/// Like some CIFS and FUSE mounts, `/proc` reports no size and cannot sync a directory.
+#[test]
+#[cfg_attr(portable, ignore = "needs Linux: it uses /proc as a file system")]
+fn a_file_system_needs_no_size_and_no_sync_for_directories() {
+    use folkmoot_node::store::durable::{free_bytes, sync_dir};
+    sync_dir("/proc".as_ref()).unwrap();
+    assert_eq!(free_bytes("/proc".as_ref()).unwrap(), u64::MAX);
+}

@@ -8,7 +8,7 @@ use folkmoot_node::{JoinString, Node as Embedded, Rotate};
 use serde_json::{Value, json};
 
 use super::{invite, key_number, keyed, open, restart, secret_part};
-use crate::harness::{Cluster, LIMIT, Launch, eventually, free_port, run, run_with_input};
+use crate::harness::{Cluster, LIMIT, Launch, eventually, free_port, process, run, run_with_input};
 
 const USAGE: i32 = 2;
 const DENIED: i32 = 6;
@@ -25,7 +25,7 @@ async fn hosts_join_with_a_string_from_an_argument_a_variable_or_a_file_and_rest
 
     let with_key = "--embeddings=http://:api-key@127.0.0.1:1#model";
     let by_argument = cluster.launch(open(cluster.next("sled")).joining(&string).with(with_key)).await;
-    let arguments = fs::read_to_string(format!("/proc/{}/cmdline", cluster[by_argument].pid())).unwrap();
+    let arguments = process::arguments(cluster[by_argument].pid());
     assert!(arguments.contains("--name=node-1") && !arguments.contains("fm1"), "{arguments}");
     assert!(!arguments.contains("api-key"), "{arguments}");
     let variables = vec![("FOLKMOOT_JOIN", string.clone())];

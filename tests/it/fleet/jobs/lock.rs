@@ -70,13 +70,23 @@ async fn a_period_runs_again_only_on_request_and_only_if_it_is_not_done() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: the guard adopts an orphan of another session")]
 async fn no_process_of_a_command_is_left_when_the_next_holder_starts() {
+    nothing_is_left_of(STUBBORN).await;
+}
+
+#[tokio::test]
+async fn no_orphan_in_the_group_of_a_command_is_left_when_the_next_holder_starts() {
+    nothing_is_left_of(&STUBBORN.replace("setsid ", "")).await;
+}
+
+async fn nothing_is_left_of(script: &str) {
     let cluster = Cluster::start(1).await;
     let (node, dir) = (&cluster[0], cluster.dir());
     let faults = ["killed", "paused", "guard-killed"].map(async |fault| {
-        let mut holder = Background::start(node, dir, &format!("lock run {fault} --lease 2s"), STUBBORN);
+        let mut holder = Background::start(node, dir, &format!("lock run {fault} --lease 2s"), script);
         let guard = line_in(dir.join(format!("{fault}.guard"))).await;
-        let check = format!("flock --nonblock {fault}.mutex true");
+        let check = format!("exec 9> {fault}.mutex; flock -n 9");
         let mut next = Background::start(node, dir, &format!("lock run {fault} --wait 15s"), &check);
         match fault {
             "killed" => holder.signal(Signal::KILL),
@@ -180,6 +190,7 @@ async fn an_import_restores_a_missing_record_but_does_not_rewind_one() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it reads /proc")]
 async fn a_command_inherits_the_settings_of_the_caller_and_not_those_of_the_allocator() {
     let cluster = Cluster::start(1).await;
     let settings = ["sh", "-c", "grep -E 'THP_enabled|SigBlk' /proc/self/status; cat /proc/self/limits"];
@@ -188,6 +199,7 @@ async fn a_command_inherits_the_settings_of_the_caller_and_not_those_of_the_allo
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it reads /proc")]
 async fn the_guard_has_one_thread_and_a_search_for_the_command_does_not_find_it() {
     let cluster = Cluster::start(1).await;
     let script = "ls /proc/$PPID/task | wc -l; cat /proc/$PPID/cmdline # backup";

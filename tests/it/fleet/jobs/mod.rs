@@ -4,15 +4,17 @@ mod lock;
 mod nights;
 mod qemu;
 mod queue;
+mod tools;
 mod vm;
 
+use std::env;
 use std::fs::{self, File};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use self::tools::TOOLS;
 use crate::harness::{Ended, LIMIT, Node, Reaped, program, until};
 
 /// A `folkmoot` command that runs beside the test.
@@ -32,11 +34,11 @@ impl Background {
         let files = tempfile::tempdir().unwrap();
         let stream = |name: &str| File::create(files.path().join(name)).unwrap();
         // Under `nohup` or `&`, the tests ignore some signals. The command must not inherit that.
-        let (program, mut command) = (program(), Command::new("env"));
-        command.arg("--default-signal").arg(program.get_program());
+        let (program, mut command) = (program(), Command::new(TOOLS.join("detached")));
+        command.arg(program.get_program()).env("PATH", format!("{}:{}", TOOLS.display(), env::var("PATH").unwrap()));
         program.get_envs().for_each(|(removed, _)| _ = command.env_remove(removed));
         command.args(words.split(' ')).args(["--", "sh", "-c", script]).env(variable.0, variable.1);
-        command.current_dir(dir).process_group(0).stdin(Stdio::null()).stdout(stream("out")).stderr(stream("err"));
+        command.current_dir(dir).stdin(Stdio::null()).stdout(stream("out")).stderr(stream("err"));
         Self { process: Reaped(command.spawn().unwrap()), files }
     }
 

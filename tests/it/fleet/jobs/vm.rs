@@ -68,6 +68,7 @@ async fn text(supervisor: &Background, words: &str) {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
 async fn a_supervisor_frees_the_vm_and_exits_with_the_code_of_its_command() {
     let site = Site::new("codes").await;
     let variables = "vm run ID --worker ash -- printenv FOLKMOOT_VM FOLKMOOT_WORKER FOLKMOOT_FENCING_TOKEN";
@@ -94,6 +95,7 @@ async fn a_supervisor_frees_the_vm_and_exits_with_the_code_of_its_command() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
 async fn a_stop_waits_for_the_guest_and_lasts_until_a_start() {
     let site = Site::new("stops").await;
     let mut ash = site.supervisor("ash", SLOW_GUEST, "starts").await;
@@ -149,6 +151,7 @@ async fn a_standby_takes_a_vm_that_its_target_leaves_free_unless_it_is_drained()
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
 async fn the_loss_of_either_supervisor_or_guard_leaves_no_split() {
     let site = Site::new("losses").await;
     let mut ash = site.supervisor("ash", GUEST, "starts").await;

@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::{sleep, timeout};
 
 use super::{Mock, add, all_show, cluster_with, events, lines};
-use crate::harness::{LIMIT, eventually, free_port, stays};
+use crate::harness::{LIMIT, eventually, free_port, process, stays};
 
 #[tokio::test]
 async fn a_standby_takes_over_an_http_check_and_gives_it_back() {
@@ -105,8 +105,7 @@ async fn a_new_definition_ends_the_running_check() {
             .await;
         eventually("the start of the check", async || lines(&pids).len(), |count| *count == failures).await;
     }
-    let state = async || std::fs::read_to_string(format!("/proc/{}/stat", lines(&pids)[0])).ok();
-    eventually("the end of the check", state, |stat| stat.as_ref().is_none_or(|stat| stat.contains(") Z "))).await;
+    eventually("the end of the check", async || process::runs(lines(&pids)[0].parse().unwrap()), |runs| !runs).await;
 }
 
 #[tokio::test]

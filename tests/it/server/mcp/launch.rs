@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
 use super::agent::{call, entity, failed, post, relation, request, succeeded};
-use crate::harness::{Cluster, Ended, Http, LIMIT, Reaped, eventually, free_port, program, run_with_input};
+use crate::harness::{Cluster, Ended, Http, LIMIT, Reaped, eventually, free_port, process, program, run_with_input};
 
 /// The settings of a user who has never run a node. Dropping it stops the node.
 struct User {
@@ -262,7 +262,7 @@ async fn the_node_runs_in_the_directory_of_its_settings() {
     fs::write(&user.config, fs::read_to_string(&user.config).unwrap() + "alerts_file = 'alerts.toml'").unwrap();
     user.run(&["mcp", "export"]).await.ok();
     let pid = fs::read_to_string(user.data_dir.join("mcp.pid")).unwrap();
-    assert_eq!(fs::read_link(format!("/proc/{}/cwd", pid.trim())).unwrap(), cluster.dir().canonicalize().unwrap());
+    assert_eq!(process::working_dir(pid.trim().parse().unwrap()), cluster.dir().canonicalize().unwrap());
 }
 
 #[tokio::test]
