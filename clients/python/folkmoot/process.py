@@ -7,6 +7,7 @@ import os
 import secrets
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -34,8 +35,8 @@ RUNNING_FILE = "running.json"
 LEFT_FILE = "left"
 # These flags take no value.
 SWITCHES = ("chaos", "ephemeral", "insecure")
-# Linux limits the length of a socket's path.
-SOCKET_BYTES_MAX = 107
+# The system limits the length of a socket's path.
+SOCKET_BYTES_MAX = 107 if sys.platform == "linux" else 103
 # A node stops within 10 s.
 STOP_TIME_MAX = 15.0
 # A node that is silent for this many seconds hangs, and has not died.
@@ -149,7 +150,8 @@ class Process:
         if self._failure and time.monotonic() - self._failure[0] < RESTART_PAUSE:
             raise StartError(self._failure[1])
         self._user.close()
-        if self._child:
+        # On macOS, a node without its directory counts as ended, although other users may keep it running.
+        if self._child and self.directory.exists():
             self._child.wait()
         if (self.directory / LEFT_FILE).exists():
             raise StartError("it has left its cluster: call `start` with a new directory")
@@ -258,7 +260,7 @@ class Process:
             json.dump(content, file)
             file.flush()
             if name == KEPT_FILE:
-                os.fsync(file)
+                _sync(file.fileno())
         new.replace(self.directory / name)
 
     def _socket(self) -> dict[str, Any]:
@@ -270,6 +272,16 @@ class Process:
 
 def _private(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NOFOLLOW, 0o600)
+
+
+def _sync(file: int) -> None:
+    if sys.platform == "darwin":
+        import fcntl
+
+        # Here, `fsync` leaves the data in the cache of the drive.
+        fcntl.fcntl(file, fcntl.F_FULLFSYNC)
+    else:
+        os.fsync(file)
 
 
 def _digests(settings: Mapping[str, Any]) -> dict[str, str]:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from importlib import metadata
 from typing import Any
 
-MISSING = "the program `folkmoot` is missing: install the wheel for Linux, or set FOLKMOOT_PROGRAM"
+MISSING = "the program `folkmoot` is missing: install the wheel for Linux or macOS, or set FOLKMOOT_PROGRAM"
 
 
 def find() -> str | None:

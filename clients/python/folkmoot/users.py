@@ -5,11 +5,15 @@ even after `kill -9`. So the node sees the end of its stdin when its last user i
 
 A newcomer must not rely on a node that has seen this end. So each user also holds a shared lock on the pipe. If a
 newcomer opens the pipe and then finds such a lock, the pipe has had a writer all the time.
+
+macOS cannot lock a named pipe, so the lock is on a file beside it. `kill -9` may close the pipe a moment before that
+file. A newcomer in this moment finds that its node has stopped, and starts it again.
 """
 
 import errno
 import os
 import select
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,6 +24,9 @@ from .ownership import secure
 PIPE = "users.pipe"
 # Everybody who can open a file can lock it. So the lock of a turn is on a private file, and not on the directory.
 TURN = "users.lock"
+SHARE = "users.share"
+# Only Linux can lock a named pipe, and can `poll` for the end of its reader.
+HAS_RICH_PIPES = sys.platform == "linux"
 
 
 class User:
@@ -28,6 +35,7 @@ class User:
     def __init__(self, directory: Path) -> None:
         self._directory, self._path = directory, directory / PIPE
         self._pipe: int | None = None
+        self._share: int | None = None
         self._turn: int | None = None
 
     @contextmanager
@@ -48,20 +56,20 @@ class User:
     def join(self) -> bool:
         """Returns False unless a node runs and has other users."""
         self._pipe = self._open()
-        if self._pipe is None or _try_lock(self._pipe):
+        if self._pipe is None or _try_lock(share := self._open_share(self._pipe)):
             self.close()
             return False
-        return _try_lock(self._pipe, "LOCK_SH")
+        return _try_lock(share, "LOCK_SH")
 
     @contextmanager
     def create(self) -> Iterator[int]:
         """Becomes the first user, and yields the stdin for the node."""
-        self._path.unlink(missing_ok=True)
+        self._remove()
         os.mkfifo(self._path, 0o600)
         stdin = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)
         try:
             self._pipe = os.open(self._path, os.O_WRONLY)
-            _try_lock(self._pipe, "LOCK_SH")
+            _try_lock(self._open_share(self._pipe), "LOCK_SH")
             os.set_blocking(stdin, True)
             yield stdin
         finally:
@@ -69,7 +77,7 @@ class User:
 
     def leave(self) -> bool:
         """Returns True if the node has no users now, so that it stops."""
-        is_last = self._pipe is not None and self.has_node() and _try_lock(self._pipe)
+        is_last = self._share is not None and self.has_node() and _try_lock(self._share)
         self.close()
         return is_last
 
@@ -77,8 +85,19 @@ class User:
         """False once the node of this user has ended."""
         if (pipe := self._pipe) is None:
             return False
-        (poll := select.poll()).register(pipe, select.POLLERR)
-        return not poll.poll(0)
+        if HAS_RICH_PIPES:
+            (poll := select.poll()).register(pipe, select.POLLERR)
+            return not poll.poll(0)
+        if (current := self._open()) is None:
+            return False
+        try:
+            # A successor has another pipe.
+            return os.path.sameopenfile(pipe, current)
+        except OSError:
+            # Another thread has closed this user.
+            return False
+        finally:
+            os.close(current)
 
     def await_end(self, seconds: float) -> bool:
         """Waits for the end of a node without users, and removes its pipe."""
@@ -90,13 +109,14 @@ class User:
 
         if not wait_for(has_ended, seconds):
             return False
-        self._path.unlink(missing_ok=True)
+        self._remove()
         return True
 
     def close(self) -> None:
-        pipe, self._pipe = self._pipe, None
-        if pipe is not None:
-            os.close(pipe)
+        files, self._share, self._pipe = (self._share, self._pipe), None, None
+        for file in files:
+            if file is not None:
+                os.close(file)
 
     def forget(self) -> None:
         """A forked child must close its copies. Otherwise it would keep the node running, or block all turns."""
@@ -104,6 +124,17 @@ class User:
         turn, self._turn = self._turn, None
         if turn is not None:
             os.close(turn)
+
+    def _open_share(self, pipe: int) -> int:
+        """Opens the file on which each user holds its shared lock."""
+        flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW
+        self._share = share = os.dup(pipe) if HAS_RICH_PIPES else os.open(self._directory / SHARE, flags, 0o600)
+        return share
+
+    def _remove(self) -> None:
+        """The users of a dead node keep their locks, so each node gets new files."""
+        self._path.unlink(missing_ok=True)
+        (self._directory / SHARE).unlink(missing_ok=True)
 
     def _open(self) -> int | None:
         """Returns None if no node reads the pipe."""

@@ -126,8 +126,8 @@ def test_dropped_objects_free_their_files(tmp_path: Path) -> None:
 
     def are_freed() -> bool:
         gc.collect()
-        return set(os.listdir("/proc/self/fd")) <= before
+        return set(os.listdir("/dev/fd")) <= before
 
     gc.collect()
-    before, pid = set(os.listdir("/proc/self/fd")), use()
+    before, pid = set(os.listdir("/dev/fd")), use()
     until(lambda: are_freed() and not runs(pid))

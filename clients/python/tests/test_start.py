@@ -76,11 +76,12 @@ def python(*arguments: str | Path, **options: Any) -> "subprocess.Popen[bytes]":
     return subprocess.Popen([sys.executable, "-B", *arguments], env=variables, **options)
 
 
+def ps(column: str, pid: int) -> str:
+    return subprocess.run(["ps", "-ww", "-o", f"{column}=", "-p", str(pid)], capture_output=True, text=True).stdout
+
+
 def runs(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
-    except OSError:
-        return False
+    return ps("stat", pid).strip()[:1] not in ("", "Z")
 
 
 def test_a_fork_keeps_the_node_of_its_killed_parent_only_once_it_uses_it(tmp_path: Path) -> None:
@@ -110,6 +111,18 @@ def test_the_last_user_waits_for_the_end_of_the_node(tmp_path: Path) -> None:
     assert first.pid == second.pid and not (tmp_path / "api.sock").exists()
     # A special file would break a copy of the directory.
     assert [it for it in tmp_path.iterdir() if it.is_fifo()] == []
+
+
+def test_users_share_and_revive_a_node_with_the_pipes_of_macos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("folkmoot.users.HAS_RICH_PIPES", False)
+    with folkmoot.start(tmp_path) as first, folkmoot.start(tmp_path) as second:
+        first.put("notes/a", {})
+        os.kill(killed := second.pid, signal.SIGKILL)
+        until(lambda: not runs(killed))
+        assert first.get("notes/a") and second.get("notes/a") and first.pid == second.pid != killed
+        first.close()
+        assert second.get("notes/a") and second.pid == first.pid
+    assert not runs(second.pid) and [it.name for it in tmp_path.glob("users.*")] == ["users.lock"]
 
 
 @pytest.mark.parametrize("flags", [[], ["--preload"]])
@@ -159,7 +172,7 @@ def test_a_forked_child_uses_the_node_and_does_not_stop_it(tmp_path: Path) -> No
 
 
 def flags(node: folkmoot.Node) -> str:
-    return Path(f"/proc/{node.pid}/cmdline").read_text()
+    return ps("args", node.pid)
 
 
 def test_a_node_that_joins_has_the_data_and_never_gets_a_vote(tmp_path: Path) -> None:
