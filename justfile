@@ -30,6 +30,10 @@ timed:
     cargo test --locked --release -p folkmoot-fleet --test knowledge -- --ignored --nocapture --test-threads 1
     {{it}} a_large_fleet_does_not_block_the_browser
 
+# Check the workspace for macOS, and run its code on Linux. Needs micromamba, or the target aarch64-apple-darwin.
+mac:
+    .ci/run darwin portable
+
 # Run a benchmark: `just bench sustained`. `just bench --help` lists them. Needs an idle machine.
 bench *args:
     cargo run --profile dist --bin folkmoot-bench -- {{args}}
@@ -115,6 +119,6 @@ package-test:
     packaging/test
 
 # Before a release: everything of `just check`, and the tests that it leaves out.
-release-check: check timed fuzz-api merges
+release-check: check mac timed fuzz-api merges
     .ci/run features rustdoc readme quic s3
     cargo run --locked --profile checked -- sim mutants

@@ -23,6 +23,7 @@ jobs:
           - { name: all, steps: "" }
           - { name: lints, steps: features rustdoc }
           - { name: readme, steps: readme }
+          - { name: portable, steps: portable }
           - { name: quic, steps: install quic }
           - { name: s3, steps: install s3 }
     runs-on: ubuntu-24.04
@@ -41,3 +42,15 @@ jobs:
         with:
           node-version: 22
       - run: .ci/run ${{ matrix.steps }}
+
+  # The README's two commands. `.ci/run` needs a newer bash than macOS has.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
+      - run: cargo run --locked -- demo
+      - run: cargo test --locked --no-fail-fast

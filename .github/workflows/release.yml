@@ -38,9 +38,43 @@ jobs:
           path: target/packages/folkmoot*
           if-no-files-found: error
 
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 120
+    env:
+      MACOSX_DEPLOYMENT_TARGET: "11.0"
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
+      - name: Build
+        run: |
+          cargo build --profile dist --locked --features s3
+          FOLKMOOT_PROGRAM=$PWD/target/dist/folkmoot python -m pip wheel --no-deps --wheel-dir target/packages .
+          version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+          strip target/dist/folkmoot
+          tar -czf "target/packages/folkmoot-$version-macos-arm64.tar.gz" \
+            LICENSE-* src/server/dashboard/vendor/LICENSE-* -C target/dist folkmoot
+      - name: Test
+        run: |
+          python -m pip install target/packages/*.whl pytest
+          folkmoot demo
+          python examples/three_agents.py
+          sed -n '/^# test_hosts.py/,/^```$/p' docs/data/python.md | grep -v '^```' > "$RUNNER_TEMP/test_hosts.py"
+          cd "$RUNNER_TEMP" && pytest test_hosts.py
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages-macos
+          path: target/packages/folkmoot*
+          if-no-files-found: error
+
   draft:
     if: github.ref_type == 'tag'
-    needs: packages
+    needs: [packages, macos]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
