@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 pub struct WriteTicket {
     /// Send it with each write, in the header `Folkmoot-Write: TICKET:NUMBER`.
     pub ticket: String,
+    /// True if this node has `POST /v1/writes`. Nodes of version 0.3 leave this out.
+    #[serde(default)]
+    pub shared_writes: bool,
 }
 
 /// The maximum length of a key. Stripe has the same limit.

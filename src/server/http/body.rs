@@ -48,6 +48,11 @@ pub(crate) struct Received {
 }
 
 impl Received {
+    /// A part of a body that is already in memory.
+    pub fn of_part(media: &'static str, bytes: &[u8]) -> Self {
+        Self { media, bytes: bytes.to_vec(), _permit: Taken::default() }
+    }
+
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }

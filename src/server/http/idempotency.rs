@@ -45,7 +45,7 @@ pub(crate) fn operations(api: &mut Operations) {
 async fn ticket(req: ApiRequest) -> HandlerResult<WriteTicket> {
     let previous = req.params.text(&PREVIOUS).map(str::parse::<Ticket>).transpose();
     let previous = previous.map_err(|error| Problem::new(Kind::BadTicket, error.to_string()))?;
-    Ok(WriteTicket { ticket: issue_ticket(req.node.data(), previous).to_string() })
+    Ok(WriteTicket { ticket: issue_ticket(req.node.data(), previous).to_string(), shared_writes: true })
 }
 
 /// True if the request has a key or a number.

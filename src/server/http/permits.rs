@@ -39,6 +39,10 @@ const ANSWERS_BYTES_MAX: usize = 64 << 20;
 pub(crate) const SMALL_ANSWER_BYTES: usize = 64 << 10;
 /// A write is small if its body has at most this size.
 const SMALL_WRITE_BYTES: u64 = 2 << 10;
+/// A shared request is small up to this size, which holds about 64 usual writes.
+const SMALL_SHARED_BYTES: u64 = 16 << 10;
+const SHARED_ROUTE: &str = "/v1/writes";
+pub(crate) const BATCH_ROUTE: &str = "/v1/batch";
 /// The route that reads and writes one document.
 pub(crate) const DOCUMENT_ROUTE: &str = "/v1/docs/{collection}/{*id}";
 /// The maximum number of small writes that run at once. More would slow reads, which wait for the processor behind
@@ -47,16 +51,19 @@ const SMALL_WRITES_MAX: usize = 64;
 /// The maximum time that a request waits for a permit.
 const ENTER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// True if a request writes one document, and has a small body.
+/// True if a request has a small body, and writes one document or is shared by several writes.
 pub(crate) fn is_small_write(method: &Method, route: &str, body: &impl HttpBody) -> bool {
-    route == DOCUMENT_ROUTE
-        && matches!(*method, Method::PUT | Method::PATCH | Method::DELETE)
-        && body.size_hint().exact().is_some_and(|len| len <= SMALL_WRITE_BYTES)
+    let bytes_max = match *method {
+        Method::PUT | Method::PATCH | Method::DELETE if route == DOCUMENT_ROUTE => SMALL_WRITE_BYTES,
+        Method::POST if route == SHARED_ROUTE => SMALL_SHARED_BYTES,
+        _ => return false,
+    };
+    body.size_hint().exact().is_some_and(|len| len <= bytes_max)
 }
 
 /// True if the writes of this route can wait for the store.
 pub(crate) fn writes_documents(route: &str) -> bool {
-    [DOCUMENT_ROUTE, "/v1/batch"].contains(&route)
+    [DOCUMENT_ROUTE, BATCH_ROUTE, SHARED_ROUTE].contains(&route)
 }
 
 /// The resource limits of one API server.

@@ -12,7 +12,7 @@ use super::problem::{Kind, Problem};
 use crate::resources::{
     advisor, agents, audit, batch, ca, cache, capacity, checkpoints, cluster, conflicts, docs, health, history, import,
     instances, keys, knowledge, locks, messages, nearest, partitions, policies, replicas, schemas, services, tasks,
-    tokens, vms, waits, watch, workers,
+    tokens, vms, waits, watch, workers, writes,
 };
 use crate::{mcp, socket};
 
@@ -23,6 +23,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         docs::operations,
         nearest::operations,
         batch::operations,
+        writes::operations,
         import::operations,
         history::operations,
         watch::operations,

@@ -1,12 +1,15 @@
 //! `POST /v1/batch`: writes several documents, all or none.
 
 use folkmoot_contract::{Batch, Role};
-use folkmoot_node::{Receipt, WriteError};
+use folkmoot_node::{DocumentWrite, Receipt, WriteError};
 
 use super::docs::{DIFF, DURABILITY, UPSERT};
+use crate::http::body::Received;
+use crate::http::caller::Caller;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
+use crate::http::query::Params;
 use crate::http::wire;
 
 pub(crate) fn operations(api: &mut Operations) {
@@ -31,19 +34,29 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 async fn write(req: ApiRequest) -> HandlerResult<Receipt> {
-    let batch: wire::Batch = req.json()?;
-    let (upsert, diff) = (req.params.flag(&UPSERT), req.params.flag(&DIFF));
+    let writes = writes_of(req.received()?, &req.params, &req.caller)?;
+    req.node.write(writes, req.durability()).await.map_err(problem_of)
+}
+
+/// Reads a batch, and checks that the caller may write each of its documents.
+pub(super) fn writes_of(received: &Received, params: &Params, caller: &Caller) -> HandlerResult<Vec<DocumentWrite>> {
+    let batch: wire::Batch = received.object()?;
+    let (upsert, diff) = (params.flag(&UPSERT), params.flag(&DIFF));
     let writes: Vec<_> = batch.writes.0.into_iter().map(|write| write.write(upsert, diff)).collect();
     if writes.is_empty() {
         return Err(Problem::new(Kind::BadJson, "the batch holds no writes: give at least one"));
     }
     for (index, write) in writes.iter().enumerate() {
-        req.caller.check_document(write.address.as_str()).map_err(|problem| problem.at(index))?;
+        caller.check_document(write.address.as_str()).map_err(|problem| problem.at(index))?;
     }
-    req.node.write(writes, req.durability()).await.map_err(|error| match index_of(&error) {
+    Ok(writes)
+}
+
+pub(super) fn problem_of(error: WriteError) -> Problem {
+    match index_of(&error) {
         Some(index) => Problem::from(error).at(index),
         None => error.into(),
-    })
+    }
 }
 
 /// The index of the write that failed. Returns `None` if the error concerns the whole batch.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use folkmoot_contract::{Coverage, Document, Durability, Findings, Indexed, Listing, Op, PATCH_OPS_MAX, Role};
 use folkmoot_core::document::Address;
@@ -18,13 +18,13 @@ use serde_json::{Map, Value};
 
 use super::find;
 use super::history::{self, AT, OF_THE_PAST};
-use crate::http::body::JSON;
+use crate::http::body::{JSON, Received};
 use crate::http::condition::quoted;
 use crate::http::operation::{ApiRequest, CONSISTENCY, HandlerResult, Operations, Raw, answer, answer_with_clock};
 use crate::http::permission::Subject;
 use crate::http::permits::Share;
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
-use crate::http::query::{AFTER, LIMIT, Parameter, Takes};
+use crate::http::query::{AFTER, LIMIT, Parameter, Params, Takes};
 use crate::http::{condition, openapi, wire};
 
 pub(crate) static DURABILITY: Parameter = Parameter {
@@ -66,6 +66,7 @@ const ITEMS_START: &str = "{\"items\":[";
 const JSON_PATCH: &str = "application/json-patch+json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
 const OPS: &str = "application/vnd.folkmoot.ops+json";
+pub(super) const PATCH_MEDIA: [&str; 4] = [OPS, MERGE_PATCH, JSON_PATCH, JSON];
 
 const IF_MATCH: (&str, &str) = (
     "If-Match",
@@ -201,34 +202,50 @@ async fn put(req: ApiRequest, fields: Map<String, Value>) -> HandlerResult<Recei
 }
 
 async fn patch(req: ApiRequest) -> HandlerResult<Receipt> {
-    let received = req.received()?;
-    let body = match received.media {
+    let body = patch_of(req.received()?)?;
+    write(req, body).await
+}
+
+pub(super) fn patch_of(received: &Received) -> HandlerResult<WriteBody> {
+    Ok(match received.media {
         OPS => WriteBody::Edits(wire::edits(received.json::<Indexed<wire::Op, PATCH_OPS_MAX>>()?)),
         JSON_PATCH => {
             WriteBody::JsonPatch(json_patch::Patch(received.json::<Indexed<PatchOperation, PATCH_OPS_MAX>>()?.0))
         }
         // A merge patch that is not an object would replace the whole document, so it is refused.
         _ => WriteBody::MergePatch(Value::Object(received.json()?)),
-    };
-    write(req, body).await
+    })
 }
 
 async fn delete(req: ApiRequest) -> HandlerResult<Receipt> {
     let address = req.address()?;
-    write(req, WriteBody::Delete).await.map_err(|problem| match problem.kind() {
+    write(req, WriteBody::Delete).await.map_err(|problem| of_deletion(&address, problem))
+}
+
+/// The usual advice for a missing document does not fit a deletion.
+pub(super) fn of_deletion(address: &Address, problem: Problem) -> Problem {
+    match problem.kind() {
         Kind::NotFound => {
             let detail = format!("{address} does not exist: `folkmoot ls {}` lists what exists", address.collection());
             Problem::new(Kind::NotFound, detail)
         }
         _ => problem,
-    })
+    }
+}
+
+pub(super) fn write_of(
+    address: Address,
+    body: WriteBody,
+    params: &Params,
+    headers: &HeaderMap,
+) -> HandlerResult<DocumentWrite> {
+    let (if_match, create_only) = condition::of_write(headers)?;
+    let missing = if params.flag(&UPSERT) { Missing::Create } else { Missing::Refuse };
+    Ok(DocumentWrite { address, body, if_match, create_only, missing, diff: params.flag(&DIFF) })
 }
 
 async fn write(req: ApiRequest, body: WriteBody) -> HandlerResult<Receipt> {
-    let (if_match, create_only) = condition::of_write(&req.headers)?;
-    let missing = if req.params.flag(&UPSERT) { Missing::Create } else { Missing::Refuse };
-    let write =
-        DocumentWrite { address: req.address()?, body, if_match, create_only, missing, diff: req.params.flag(&DIFF) };
+    let write = write_of(req.address()?, body, &req.params, &req.headers)?;
     let token = req.params.integer(&TOKEN);
     if req.durability() == Durability::Quorum {
         return Box::pin(decide(&req, &write, token)).await;

@@ -34,3 +34,4 @@ pub(crate) mod vms;
 pub(crate) mod waits;
 pub(crate) mod watch;
 pub(crate) mod workers;
+pub(crate) mod writes;

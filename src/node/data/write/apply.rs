@@ -45,14 +45,20 @@ impl Transaction {
 
     /// True if the writes read and replace less than `bytes_max`, and delete no VM.
     fn is_quick(&self, replica: &Replica, bytes_max: usize) -> bool {
+        self.bytes < bytes_max && self.work(replica) < bytes_max
+    }
+
+    /// The bytes that the writes may read and replace. The deletion of a VM exceeds any limit.
+    pub fn work(&self, replica: &Replica) -> usize {
+        if self.writes.iter().any(DocumentWrite::deletes_vm) {
+            return usize::MAX;
+        }
         let growth = self.writes.iter().map(|write| write.body.growth_max()).max().unwrap_or(1);
         let concerned = self.writes.iter().filter_map(|write| {
             let document = replica.state().document(write.address.as_str())?;
             Some(write.concerns(document, replica.schemas().of(write.address.collection()).0))
         });
-        self.bytes < bytes_max
-            && !self.writes.iter().any(DocumentWrite::deletes_vm)
-            && self.bytes + concerned.sum::<usize>() < bytes_max / growth
+        (self.bytes + concerned.sum::<usize>()).max(1).saturating_mul(growth)
     }
 }
 
@@ -76,7 +82,7 @@ pub(super) enum Attempt {
 /// The writes of a transaction, with their preconditions checked and their patches applied.
 type Resolved = Vec<(Address, Write)>;
 
-enum Plan<'a> {
+pub(super) enum Plan<'a> {
     /// Plan under the lock, with these drafts of the slow edits.
     Here(&'a Drafts),
     /// A plan that was made on copies, and is still current.
@@ -225,7 +231,7 @@ impl DataNode {
     }
 
     /// Every transaction reaches the replica here.
-    fn commit(
+    pub(super) fn commit(
         &self,
         replica: &mut Replica,
         transaction: &Transaction,

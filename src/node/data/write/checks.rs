@@ -53,6 +53,18 @@ pub(crate) enum Origin {
     Upkeep,
 }
 
+impl Transaction {
+    pub(super) fn logged_bytes(&self) -> usize {
+        self.bytes + self.writes.len() * LOGGED_BYTES
+    }
+
+    /// True if the transaction must not wait for the store.
+    pub(super) fn is_urgent(&self) -> bool {
+        let is_builtin = |write: &DocumentWrite| collections::find(write.address.collection()).is_some();
+        self.logged_bytes() <= URGENT_BYTES_MAX && self.writes.iter().all(is_builtin)
+    }
+}
+
 impl DataNode {
     /// Reads the replica, so the caller must not hold its lock.
     pub(super) fn check_request(&self, origin: Origin, writes: &[DocumentWrite]) -> Result<(), WriteError> {
@@ -99,16 +111,14 @@ impl DataNode {
 
     /// Checks the node and its disk, and then waits while the store is behind. Heartbeats, renewals and other small
     /// writes to built-in collections never wait.
-    pub(super) async fn admit(&self, Transaction { writes, bytes, .. }: &Transaction) -> Result<(), WriteError> {
+    pub(super) async fn admit(&self, transaction: &Transaction) -> Result<(), WriteError> {
         self.check_node()?;
-        self.check_room(writes)?;
+        self.check_room(&transaction.writes)?;
         self.inner.bottleneck.note_writer();
-        let bytes = bytes + writes.len() * LOGGED_BYTES;
-        let is_builtin = |write: &DocumentWrite| collections::find(write.address.collection()).is_some();
-        if bytes <= URGENT_BYTES_MAX && writes.iter().all(is_builtin) {
+        if transaction.is_urgent() {
             return Ok(());
         }
-        self.inner.pressure.admit(bytes).await
+        self.inner.pressure.admit(transaction.logged_bytes()).await
     }
 
     /// Reads the replica, so the deletion of a VM is never planned under its lock.

@@ -111,7 +111,7 @@ impl DataNode {
     }
 
     /// Waits until an applied transaction has reached `durability`.
-    async fn finish_write(&self, applied: Applied, durability: Durability) -> Result<Receipt, WriteError> {
+    pub(super) async fn finish_write(&self, applied: Applied, durability: Durability) -> Result<Receipt, WriteError> {
         let Applied { seq, mut ops, token } = applied;
         match seq {
             Some(seq) => {

@@ -6,8 +6,12 @@ use crate::test_server::{Answer, Server};
 
 async fn send(server: &Server, key: &str, route: &str, body: Value) -> Answer {
     let (method, path) = route.split_once(' ').unwrap();
-    let headers = [("content-type", "application/json"), ("idempotency-key", key)];
-    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let (media, body) = match body {
+        Value::Null => ("application/json", String::new()),
+        Value::String(lines) => ("application/x-ndjson", lines),
+        body => ("application/json", body.to_string()),
+    };
+    let headers = [("content-type", media), ("idempotency-key", key)];
     server.ask(method, path, &headers, body.as_bytes()).await
 }
 
@@ -20,12 +24,14 @@ fn without_clock(answer: &Answer) -> Value {
 /// One request for each operation that honours keys, in an order in which all succeed.
 fn writes() -> Vec<(&'static str, Value)> {
     let increment = json!({ "op": "patch", "collection": "jobs", "id": "1", "ops": [{ "field": "n", "incr": 1 }] });
+    let head = json!({ "method": "PUT", "path": "/v1/docs/jobs/2", "content-type": "application/json" });
     vec![
         ("PUT /v1/services/db", json!({ "check": { "tcp": "127.0.0.1:1" } })),
         ("DELETE /v1/services/db", Value::Null),
         ("PUT /v1/docs/jobs/1", json!({ "n": 1 })),
         ("PATCH /v1/docs/jobs/1", json!({ "owner": "ada" })),
         ("POST /v1/batch", json!({ "writes": [increment] })),
+        ("POST /v1/writes", format!("{head}\n{{}}\n").repeat(2).into()),
         ("DELETE /v1/docs/jobs/1", Value::Null),
         ("PUT /v1/schemas/jobs", json!({ "fields": { "n": { "type": "pncounter" } } })),
         ("PUT /v1/policies/p", json!({ "rules": [{ "name": "r", "resolver": "last_writer" }] })),

@@ -28,7 +28,7 @@ const WRITE: &str = "addService removeService registerInstance removeInstance he
     postMessage acknowledgeMessages \
     invalidateCache invalidateTool storeCacheEntry lookUpCacheEntry renewCacheLease \
     releaseCacheLease publishWorkerMetrics updateQueue retryQueue \
-    putDocument patchDocument deleteDocument writeBatch importDocuments restoreDocuments \
+    putDocument patchDocument deleteDocument writeBatch shareWrites importDocuments restoreDocuments \
     resolveConflict acquireLock renewLock releaseLock createVm runVm renewVm stopVm migrateVm growVmDisk snapshotVm \
     keepVmStopped startVm beatVm setVmFailover \
     createTask claimTask renewTask giveTaskBack startTask progressTask completeTask failTask cancelTask retryTask \
@@ -44,7 +44,7 @@ const CLUSTER: &str = "readCluster readLag readTrends listPeers readVoters listA
 const ANY_SCOPE: &str = "issueTicket metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
     importDocuments diffDocuments restoreDocuments listConflicts readConflict resolveConflict readLedger listLocks \
     awaitTasks readHorizon withdrawWait reviewMemory listChanges postMessage listMessages listInbox acknowledgeMessages \
-    listInstances listInstanceEvents listServiceTargets registerInstance removeInstance heartbeatInstance";
+    listInstances listInstanceEvents listServiceTargets registerInstance removeInstance heartbeatInstance shareWrites";
 
 /// The lowest role that may call an operation. `None` if it is public.
 fn lowest_role(operation: &Operation) -> Option<Role> {

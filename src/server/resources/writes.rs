@@ -1,0 +1,172 @@
+//! `POST /v1/writes`: several writes share one request, and each gets its own result.
+//!
+//! A write is read with the functions of its own operation. If it is malformed, forbidden or unusual in any way, it
+//! goes back to the client. The client then sends it alone, and so gets exactly the answer that the operation gives.
+
+use std::time::Instant;
+
+use axum::http::{HeaderMap, HeaderValue, header};
+use folkmoot_contract::{Role, SHARED_BYTES_MAX, SHARED_WRITES_MAX, SharedHead, SharedResult, SharedResults};
+use folkmoot_core::document::Address;
+use folkmoot_node::data::idempotency::Replay;
+use folkmoot_node::data::write::{SharedOutcomes, WriteOutcome, replayed_ids, write_each};
+use folkmoot_node::{DocumentWrite, SessionToken, WriteBody, WriteError, WriteId};
+
+use super::batch;
+use super::docs::{self, DIFF, DURABILITY, UPSERT};
+use crate::http::body::{JSON, JSON_LINES, Received};
+use crate::http::openapi::TEXT;
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, ParsedRequest, Raw, answer_with_clock};
+use crate::http::permission::Subject;
+use crate::http::permits::{BATCH_ROUTE, DOCUMENT_ROUTE};
+use crate::http::problem::{APPLIED, Kind, Problem};
+use crate::http::query::{Parameter, Params, decoded};
+
+pub(crate) fn operations(api: &mut Operations) {
+    api.on("POST /v1/writes", "shareWrites", write)
+        .needs(Role::Write, Subject::Handler)
+        .honours_key_with(|req, first| Box::pin(async move { replay(&req, &first) }))
+        .description(
+            "Makes up to 256 small writes of documents or batches, and gives each its own result. A write takes two \
+             lines. The first is an object with `method` and `path`, and if needed `content-type`, `if-match` and \
+             `if-none-match`. The second is its body. Each path must name the durability of this request. With a key \
+             or a number, the node stops at the first write that it does not apply.",
+        )
+        .takes(&[&DURABILITY])
+        .accepts(&[(JSON_LINES, TEXT)])
+        .gives::<SharedResults>();
+}
+
+/// The request that a write stands for.
+struct Part<'a> {
+    method: &'static str,
+    path: &'a str,
+    /// Set if the write deletes this document.
+    deleted: Option<Address>,
+}
+
+/// A write has `None` in both lists if it must be sent alone.
+type Parsed<'a> = (Vec<Option<Part<'a>>>, Vec<Option<Vec<DocumentWrite>>>);
+
+async fn write(req: ApiRequest) -> HandlerResult {
+    let started = Instant::now();
+    let (parts, writes) = parse(&req, req.received()?.bytes());
+    // The request itself has taken the turn of the first write.
+    let take_turn = || req.caller.token().is_none_or(|token| req.api.rates.admit(token).is_ok());
+    let outcomes = write_each(req.node.data(), writes, req.durability(), take_turn).await?;
+    Ok(answer(&req, &parts, outcomes, started))
+}
+
+fn parse<'a>(req: &ParsedRequest, body: &'a [u8]) -> Parsed<'a> {
+    let within_limit = &body[..body.len().min(SHARED_BYTES_MAX)];
+    // A line that lacks its line break may be cut off.
+    let mut lines = within_limit.split_inclusive(|byte| *byte == b'\n').map_while(|line| line.strip_suffix(b"\n"));
+    let pairs = std::iter::from_fn(|| lines.next().zip(lines.next()));
+    pairs.take(SHARED_WRITES_MAX).map(|(head, body)| parse_write(req, head, body).unzip()).unzip()
+}
+
+fn parse_write<'a>(req: &ParsedRequest, head: &'a [u8], body: &[u8]) -> Option<(Part<'a>, Vec<DocumentWrite>)> {
+    let head: SharedHead<'a> = serde_json::from_slice(head).ok()?;
+    let (path, query) = head.path.split_once('?').unwrap_or((head.path, ""));
+    let (method, parameters, media): (&'static str, &[&'static Parameter], &[&'static str]) = match head.method {
+        "PUT" => ("PUT", &[&DURABILITY, &DIFF], &[JSON]),
+        "PATCH" => ("PATCH", &[&DURABILITY, &UPSERT, &DIFF], &docs::PATCH_MEDIA),
+        "DELETE" => ("DELETE", &[&DURABILITY], &[]),
+        "POST" if path == BATCH_ROUTE => ("POST", &[&DURABILITY, &UPSERT, &DIFF], &[JSON]),
+        _ => return None,
+    };
+    let params = Params::parse(Some(query), parameters).ok()?;
+    if params.durability(&DURABILITY).unwrap_or_default() != req.durability() {
+        return None;
+    }
+    let media = media.iter().copied().find(|media| head.content_type == Some(*media));
+    let received = media.map(|media| Received::of_part(media, body));
+    if method == "POST" {
+        let writes = batch::writes_of(&received?, &params, &req.caller).ok()?;
+        return Some((Part { method, path, deleted: None }, writes));
+    }
+    let (collection, id) = path.strip_prefix("/v1/docs/")?.split_once('/')?;
+    let address = Address::new(&decoded(collection, false)?, &decoded(id, false)?).ok()?;
+    req.caller.check_document(address.as_str()).ok()?;
+    let (body, deleted) = match method {
+        "PUT" => (WriteBody::Put(received?.object().ok()?), None),
+        "PATCH" => (docs::patch_of(&received?).ok()?, None),
+        _ => (WriteBody::Delete, Some(address.clone())),
+    };
+    let mut headers = HeaderMap::new();
+    for (name, value) in [(header::IF_MATCH, head.if_match.as_deref()), (header::IF_NONE_MATCH, head.if_none_match)] {
+        if let Some(value) = value {
+            headers.insert(name, HeaderValue::from_str(value).ok()?);
+        }
+    }
+    Some((Part { method, path, deleted }, vec![docs::write_of(address, body, &params, &headers).ok()?]))
+}
+
+impl Part<'_> {
+    fn route(&self) -> &'static str {
+        if self.path == BATCH_ROUTE { BATCH_ROUTE } else { DOCUMENT_ROUTE }
+    }
+
+    fn problem(&self, error: WriteError) -> Problem {
+        match &self.deleted {
+            Some(address) => docs::of_deletion(address, error.into()),
+            None if self.path == BATCH_ROUTE => batch::problem_of(error),
+            None => error.into(),
+        }
+    }
+}
+
+fn answer(req: &ParsedRequest, parts: &[Option<Part<'_>>], outcomes: SharedOutcomes, started: Instant) -> Raw {
+    let (SharedOutcomes { each, token }, took, mut shows_state) = (outcomes, started.elapsed(), false);
+    let result_of = |(outcome, part): (WriteOutcome, &Option<Part<'_>>)| {
+        let part = part.as_ref()?;
+        let result = match (outcome, &token) {
+            (WriteOutcome::Applied(id), Ok(_)) => Ok(id),
+            (WriteOutcome::Applied(_), Err(error)) => Err(part.problem(error.clone()).with(APPLIED, true)),
+            (WriteOutcome::Refused(error), _) => match part.problem(error) {
+                problem if problem.status().is_client_error() => Err(problem),
+                // The fault lies with this node, so the client may want to wait, or to try another node.
+                _ => return None,
+            },
+            (WriteOutcome::Returned, _) => return None,
+        };
+        let status = result.as_ref().map_or_else(|problem| problem.status().as_u16(), |_| 200);
+        req.api.metrics.on_request(part.route(), part.method, status, took);
+        Some(match result {
+            Ok(id) => applied(id),
+            Err(problem) => {
+                shows_state |= problem.shows_unseen_state();
+                let problem = serde_json::from_str(&problem.body(part.path)).unwrap_or_default();
+                SharedResult { dot: None, problem: Some(problem) }
+            }
+        })
+    };
+    let results = each.into_iter().zip(parts).map(result_of).collect();
+    let mut seen = token.unwrap_or_default();
+    if shows_state {
+        seen.merge(&req.node.token());
+    }
+    respond(req, results, &seen)
+}
+
+/// The record lists only the applied writes. To the client, the others look as if the node had not tried them.
+fn replay(req: &ParsedRequest, first: &Replay) -> HandlerResult {
+    let Some(ids) = replayed_ids(first) else {
+        let detail = "this node has stopped during the first attempt of this request, and may have applied some of its \
+                      writes. Read the documents before you repeat a write";
+        return Err(Problem::new(Kind::StaleTicket, detail).with(APPLIED, true));
+    };
+    Ok(respond(req, ids.into_iter().map(|id| Some(applied(id))).collect(), &first.receipt.token))
+}
+
+fn applied(id: Option<WriteId>) -> SharedResult {
+    SharedResult { dot: id.map(|id| id.to_string()), problem: None }
+}
+
+fn respond(req: &ParsedRequest, results: Vec<Option<SharedResult>>, seen: &SessionToken) -> Raw {
+    let durability = req.durability();
+    answer_with_clock(&req.clock_with(seen), |clock| SharedResults { results, clock: clock.to_owned(), durability })
+}
+
+#[cfg(test)]
+mod tests;
