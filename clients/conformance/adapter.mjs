@@ -17,6 +17,7 @@ const ERRORS = {
   LockLost: "lock-lost",
 };
 const say = (n, message) => console.log(JSON.stringify({ n, ...message }));
+const dot = (receipt) => receipt.dot;
 const stop = new AbortController();
 let client;
 
@@ -40,14 +41,14 @@ const verbs = {
     const times = { failoverWaitMs: failover_wait_ms, timeoutMs: timeout_ms, backoff };
     client = new fm.Client({ nodes, token, caFile: ca_file, queueMax: queue_max, onWarning() {}, ...times });
   },
-  put: ({ name, fields, priority }) => client.put(name, fields, { priority }),
-  create: ({ name, fields }) => client.create(name, fields),
+  put: ({ name, fields, priority }) => client.put(name, fields, { priority }).then(dot),
+  create: ({ name, fields }) => client.create(name, fields).then(dot),
   update: ({ name, field }) => client.update(name, (fields) => fields[field]++),
   patch: ({ name, patch, upsert, if_match, durability }) =>
-    client.patch(name, patch, { upsert, ifMatch: if_match, durability }),
+    client.patch(name, patch, { upsert, ifMatch: if_match, durability }).then(dot),
   count: ({ name }) =>
     client.lock(name).run((_token, _signal, grant) => count(name).then(() => grant.writesMayBeMissing)),
-  delete: ({ name }) => client.delete(name),
+  delete: ({ name }) => client.delete(name).then(dot),
   get: ({ name, at, consistency }) => client.get(name, { at, consistency }),
   write: ({ method, path, body }) => client.write(method, path, { body }),
   request: ({ method, path }) => client.request(method, path),

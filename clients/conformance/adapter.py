@@ -103,7 +103,9 @@ async def run(n: int, do: str, **args: Any) -> Any:
     match do:
         case "open":
             client = fm.AsyncClient(**options_of(args))
-        case "put" | "create" | "patch" | "delete" | "write" | "request" | "flush" | "close":
+        case "put" | "create" | "patch" | "delete":
+            return (await getattr(client, do)(**args)).dot
+        case "write" | "request" | "flush" | "close":
             await getattr(client, do)(**args)
         case "update":
             return await client.update(args["name"], lambda it: it.update({args["field"]: it[args["field"]] + 1}))

@@ -74,7 +74,9 @@ def run(n: int, do: str, **args: Any) -> Any:
     match do:
         case "open":
             client = fm.connect(**options_of(args), write_wait=math.inf)
-        case "put" | "create" | "patch" | "delete" | "write" | "request" | "flush" | "close":
+        case "put" | "create" | "patch" | "delete":
+            return getattr(client, do)(**args).dot
+        case "write" | "request" | "flush" | "close":
             getattr(client, do)(**args)
         case "update":
             return client.update(args["name"], lambda it: it.update({args["field"]: it[args["field"]] + 1}))

@@ -18,6 +18,7 @@ import events
 import manual
 import scenes
 import sharing
+import together
 import tools
 from cluster import Cluster
 from driver import Driver
@@ -56,7 +57,7 @@ async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitSta
         cleanup.push_async_callback(client.stop)
 
     async def play(client: Driver) -> None:
-        for scene in scenes.OF_ONE_CLIENT + events.OF_ONE_CLIENT:
+        for scene in scenes.OF_ONE_CLIENT + together.OF_ONE_CLIENT + events.OF_ONE_CLIENT:
             await scene(cluster, client)
 
     await asyncio.gather(manual.check(cluster, found), *map(play, clients))

@@ -198,8 +198,8 @@ async def priorities(cluster: Cluster, client: Driver) -> None:
     await client.fails("queue-full", "put", name=f"{collection}/g", fields={}, priority="low")
     await client.network.up()
     await client.ok("flush")
-    # A name is in the path of a request, or in the body of a batch.
-    order = re.findall(rf'{collection}(?:/|","id":")(\w)'.encode(), b"".join(client.network.requests))
+    # A name is in the path of a request, or in the body of a shared request.
+    order = re.findall(rf'{collection}/(\w)'.encode(), b"".join(client.network.requests))
     expect(b"".join(order), b"febbda", f"{client.name}: the order")
     expect(["ok" in await client.result(write) for write in sent], [True] * 6, client.name)
     expect((await client.ok("get", name=f"{collection}/b"))["fields"], {"version": 5}, client.name)

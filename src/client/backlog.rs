@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use tokio::sync::oneshot;
 
 use super::nodes::Request;
+use super::shared::{self, SharedRequest};
 use super::{Answer, Body, Priority, SessionError};
 
 /// The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts.
@@ -19,8 +20,8 @@ type Position = (Reverse<Priority>, u64);
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     writes: BTreeMap<Position, (Arc<Request>, oneshot::Sender<WriteResult>)>,
-    /// The write that a node may have received. No other write can overtake or displace it.
-    sent: Option<Position>,
+    /// The writes that a node may have received. No other write can overtake or displace them.
+    sent: Vec<Position>,
     added: u64,
     bytes: usize,
 }
@@ -35,8 +36,9 @@ impl Backlog {
         self.writes.values().map(|(request, _)| Arc::downgrade(request)).collect()
     }
 
-    pub(super) fn has_sent(&self) -> bool {
-        self.sent.is_some()
+    /// The number of writes in the request that is on its way.
+    pub(super) fn sent(&self) -> usize {
+        self.sent.len()
     }
 
     pub(super) fn add(
@@ -56,7 +58,7 @@ impl Backlog {
         let mut spare = lower
             .clone()
             .rev()
-            .filter(|(at, write)| at.0 == Reverse(Priority::Low) && Some(*at) != self.sent && !is_same(write));
+            .filter(|(at, write)| at.0 == Reverse(Priority::Low) && !self.sent.contains(at) && !is_same(write));
         let (mut displaced, mut bytes) = (Vec::new(), self.bytes + size(&request));
         while self.len() - displaced.len() >= writes_max || bytes > BYTES_MAX {
             let (at, write) = spare.next().ok_or_else(full)?;
@@ -73,22 +75,44 @@ impl Backlog {
         Ok(pending)
     }
 
-    /// Returns the first write, and marks it as sent.
-    pub(super) fn send_next(&mut self) -> Option<Arc<Request>> {
-        let (at, (request, _)) = self.writes.first_key_value()?;
-        self.sent = Some(*at);
-        Some(request.clone())
+    /// Returns the request for the first write. With `may_share`, it also has the next writes of the same priority, as
+    /// far as they fit. Marks these writes as sent.
+    pub(super) fn send_next(&mut self, may_share: bool) -> Option<Arc<Request>> {
+        let (first_at, (first, _)) = self.writes.first_key_value()?;
+        if may_share
+            && self.len() > 1
+            && let Some(durability) = shared::durability_of(first)
+        {
+            let mut shared = SharedRequest::new(durability);
+            let fitting = self.writes.iter().take_while(|(at, (write, _))| {
+                at.0 == first_at.0
+                    && shared::durability_of(write) == Some(durability)
+                    && shared.add(&shared::lines_of(write))
+            });
+            self.sent = fitting.map(|(at, _)| *at).collect();
+            if self.sent.len() > 1 {
+                return Some(Arc::new(shared.finish()));
+            }
+        }
+        self.sent = vec![*first_at];
+        Some(first.clone())
     }
 
-    /// Notes that no node has applied the sent write.
+    /// Notes that no node has applied the sent writes.
     pub(super) fn take_back(&mut self) {
-        self.sent = None;
+        self.sent.clear();
     }
 
-    /// Ends the sent write, or else the first one.
-    pub(super) fn finish(&mut self, outcome: WriteResult) {
-        if let Some(at) = self.sent.take().or_else(|| self.writes.keys().next().copied()) {
-            self.remove(at, outcome);
+    /// Gives the sent writes their results, or else the first write. A write without a result stays in the queue.
+    pub(super) fn finish(&mut self, results: Vec<Option<WriteResult>>) {
+        let mut sent = std::mem::take(&mut self.sent);
+        if sent.is_empty() {
+            sent.extend(self.writes.keys().next().copied());
+        }
+        for (at, result) in sent.into_iter().zip(results) {
+            if let Some(result) = result {
+                self.remove(at, result);
+            }
         }
     }
 
@@ -97,8 +121,8 @@ impl Backlog {
         let raised = (Reverse(priority), self.added);
         self.writes.insert(raised, write);
         self.added += 1;
-        if self.sent == Some(at) {
-            self.sent = Some(raised);
+        if let Some(sent) = self.sent.iter_mut().find(|sent| **sent == at) {
+            *sent = raised;
         }
     }
 

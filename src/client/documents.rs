@@ -8,7 +8,8 @@ use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use super::address::{Address, path, query};
-use super::{Body, Client, DocumentClient, Error, RequestOptions};
+use super::nodes::Request;
+use super::{Body, Client, DocumentClient, Error, RequestOptions, lanes};
 
 /// The maximum number of documents in one page.
 const PAGE_LEN_MAX: u64 = 1_000;
@@ -33,6 +34,9 @@ pub struct WriteOptions {
 impl WriteOptions {
     /// The path and the query of a write.
     pub(super) fn path(&self, address: &Address) -> String {
+        if self.durability.is_none() && self.token.is_none() && !self.upsert && !self.diff {
+            return path(address);
+        }
         let durability = self.durability.map(|it| it.to_string());
         path(address)
             + &query(
@@ -92,8 +96,8 @@ impl DocumentClient<'_> {
         body: Option<Body>,
         options: &WriteOptions,
     ) -> Result<Receipt, Error> {
-        let answer = self.0.send(method, &options.path(address), body, &options.request).await?;
-        Ok(Receipt { replayed: answer.replayed, ..self.0.parse(&answer)? })
+        let request = Request { method, path: options.path(address), body, options: options.request.clone() };
+        lanes::write(self.0, request).await
     }
 }
 

@@ -13,7 +13,7 @@ const UNKNOWN: &str = ". The write may have been applied. If it had an idempoten
                        Otherwise read before you repeat it";
 
 /// The reason why a request failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The address of the API, the token or the CA file cannot be used. Nothing was sent.
@@ -228,7 +228,7 @@ impl Problem {
     }
 
     /// True if the request has changed anything. `None` if the answer does not tell.
-    fn applied(&self) -> Option<bool> {
+    pub(super) fn applied(&self) -> Option<bool> {
         self.extensions.get("applied").and_then(Value::as_bool).or(match self.kind() {
             Some(ProblemKind::NotReplicated) => Some(true),
             Some(ProblemKind::MemoryFull | ProblemKind::NoEmbeddings) => Some(false),

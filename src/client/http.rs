@@ -18,6 +18,7 @@ use super::address::query;
 use super::connection::{Connection, failure, read_body, unless_silent};
 use super::error::{Error, Problem};
 use super::failover::{Deadline, unless_frozen};
+use super::lanes::Lanes;
 use super::target::Target;
 
 /// The default address of a node's API.
@@ -33,10 +34,13 @@ const UPLOAD_TIME_MAX: Duration = Duration::from_secs(100);
 /// If the body of an answer is silent for longer than this limit, its connection is broken.
 pub(super) const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// A client for the API of a node. It is cheap to clone, and the clones share their connections.
+/// A client for the API of a node. It is cheap to clone, and the clones share their connections. Their concurrent
+/// writes of documents also share requests, and each write still gets its own result.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(super) connection: Connection,
+    /// Only clients with the same addresses and the same token may have the same lanes.
+    pub(super) lanes: Arc<Lanes>,
     idempotency_key: Option<IdempotencyKey>,
     wait_id: Option<String>,
     /// The clock for requests whose options have none.
@@ -50,8 +54,8 @@ pub struct Client {
 /// The body of a request, with its media type.
 #[derive(Debug, Clone)]
 pub struct Body {
-    media: &'static str,
-    text: String,
+    pub(super) media: &'static str,
+    pub(super) text: String,
     /// The request allows the node to wait this long before it answers.
     pub(super) wait: Duration,
 }
@@ -152,12 +156,18 @@ impl Client {
         Self { clock, ..self.clone() }
     }
 
+    /// True if this client adds a key, an id or a clock to its requests.
+    pub(super) fn has_own_headers(&self) -> bool {
+        self.idempotency_key.is_some() || self.wait_id.is_some() || self.clock.is_some()
+    }
+
     /// A client of the nodes of `target`. It connects at its first request.
     pub fn of(target: &Target) -> Result<Self, Error> {
         let (connection, warning) = (Connection::new(target)?, Arc::default());
         let rate_wait = Duration::ZERO;
         Ok(Self {
             connection,
+            lanes: Arc::default(),
             idempotency_key: None,
             wait_id: None,
             clock: None,
@@ -169,7 +179,13 @@ impl Client {
 
     /// One client for each address. Such a client sends each request once, and only to its node.
     pub(super) fn for_each_node(&self) -> Vec<Self> {
-        let only = |connection| Self { connection, idempotency_key: None, rate_wait: Duration::ZERO, ..self.clone() };
+        let only = |connection| Self {
+            connection,
+            lanes: Arc::default(),
+            idempotency_key: None,
+            rate_wait: Duration::ZERO,
+            ..self.clone()
+        };
         self.connection.for_each_node().map(only).collect()
     }
 
@@ -192,6 +208,7 @@ impl Client {
     /// Sends `token` with every request. Fails if the token would leave this host without TLS.
     pub fn with_token(mut self, token: &str) -> Result<Self, Error> {
         self.connection = self.connection.with_token(token)?;
+        self.lanes = Arc::default();
         Ok(self)
     }
 

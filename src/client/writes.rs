@@ -1,4 +1,4 @@
-//! Sends the writes of a session one at a time. Each is applied at most once.
+//! Sends one request of a session at a time, with as many waiting writes as fit. Each write is applied at most once.
 //!
 //! A node recognises the repeat of a write by its ticket and its number, but only if it has the first write. So after a
 //! lost answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
-use folkmoot_contract::{ProblemKind, WriteTicket};
+use folkmoot_contract::{ProblemKind, Receipt, SHARED_WRITES_MAX, WriteTicket};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -18,7 +18,7 @@ use super::address::query;
 use super::backlog::{Backlog, WriteResult};
 use super::nodes::{Nodes, Request, SILENCE_MAX};
 use super::retry::locked;
-use super::{Error, Priority, SessionError};
+use super::{Answer, Error, Priority, SessionError, shared};
 
 /// A write is never repeated later than this. It may have an idempotency key of the caller, and by default, the nodes
 /// forget a key after twice this time.
@@ -54,7 +54,8 @@ impl Writes {
     pub(super) fn start(nodes: Arc<Nodes>) -> Self {
         let ((wake, woken), backlog) = (mpsc::channel(1), watch::Sender::new(Backlog::default()));
         let writes = Self { backlog: backlog.clone(), wake, queue_max: nodes.options.queue_max };
-        tokio::spawn(Sender { nodes, backlog, ticket: None, number: 0, confirmed: None }.run(woken));
+        let sender = Sender { nodes, backlog, ticket: None, number: 0, confirmed: None, sharing: Sharing::default() };
+        tokio::spawn(sender.run(woken));
         writes
     }
 
@@ -85,6 +86,26 @@ struct Sender {
     number: u64,
     /// The node that has confirmed the last write at its first attempt, and the time of that answer.
     confirmed: Option<(usize, Instant)>,
+    sharing: Sharing,
+}
+
+/// Decides whether the next request is shared.
+#[derive(Default)]
+struct Sharing {
+    /// True if the node of the ticket takes shared requests.
+    is_offered: bool,
+    /// This many writes must first travel alone.
+    alone: usize,
+    /// It grows while shared requests achieve no more than separate ones, for example because all writes are slow.
+    backoff: usize,
+}
+
+impl Sharing {
+    fn note(&mut self, results: &[Option<WriteResult>]) {
+        let has_paid_off = results.iter().flatten().count() > 1;
+        self.backoff = if has_paid_off { 0 } else { (2 * self.backoff + 1).min(SHARED_WRITES_MAX) };
+        self.alone = self.backoff.max(usize::from(results.iter().any(Option::is_none)));
+    }
 }
 
 impl Sender {
@@ -92,11 +113,31 @@ impl Sender {
         while woken.recv().await.is_some() {
             while self.backlog.borrow().len() > 0 {
                 let outcome = self.deliver_unless_closed().await;
-                locked(&self.nodes.session_clock).gaps +=
-                    u64::from(matches!(outcome, Err(SessionError::OutcomeUnknown(_))));
-                self.backlog.send_modify(|backlog| backlog.finish(outcome));
+                let results = self.results_of(outcome);
+                let is_unknown = results.iter().any(|it| matches!(it, Some(Err(SessionError::OutcomeUnknown(_)))));
+                locked(&self.nodes.session_clock).gaps += u64::from(is_unknown);
+                self.backlog.send_modify(|backlog| backlog.finish(results));
             }
         }
+    }
+
+    /// Turns the outcome of a request into the results of its writes.
+    fn results_of(&mut self, outcome: WriteResult) -> Vec<Option<WriteResult>> {
+        let sent = self.backlog.borrow().sent();
+        if sent <= 1 {
+            self.sharing.alone = self.sharing.alone.saturating_sub(1);
+            return vec![Some(outcome)];
+        }
+        let client = &self.nodes.clients[self.nodes.current()];
+        let parsed = outcome.and_then(|answer| shared::results_of(client, &answer).map_err(SessionError::from));
+        let results: Vec<Option<WriteResult>> = match parsed {
+            Ok(results) => results.into_iter().map(|result| result.map(as_if_alone)).collect(),
+            Err(error @ SessionError::OutcomeUnknown(_)) => (0..sent).map(|_| Some(Err(error.clone()))).collect(),
+            // Nothing was written. Each write gets its own error when it travels alone.
+            Err(_) => Vec::new(),
+        };
+        self.sharing.note(&results);
+        results
     }
 
     async fn deliver_unless_closed(&mut self) -> WriteResult {
@@ -106,7 +147,7 @@ impl Sender {
             () = nodes.closed() => None,
             outcome = self.deliver() => Some(outcome),
         };
-        let answer = outcome.ok_or_else(|| match self.backlog.borrow().has_sent() {
+        let answer = outcome.ok_or_else(|| match self.backlog.borrow().sent() > 0 {
             true => SessionError::OutcomeUnknown("the session was closed".to_owned()),
             false => SessionError::Unavailable("the session was closed before it sent this write".to_owned()),
         })??;
@@ -146,8 +187,8 @@ impl Sender {
     async fn send_next(&mut self, node: usize) -> WriteResult {
         self.prepare(node).await?;
         // Choose the write only now, because a more urgent one may have come meanwhile.
-        let mut next = None;
-        self.backlog.send_modify(|backlog| next = backlog.send_next());
+        let (mut next, may_share) = (None, self.sharing.is_offered && self.sharing.alone == 0);
+        self.backlog.send_modify(|backlog| next = backlog.send_next(may_share));
         let request = next.expect("only this task can empty the backlog");
         if request.is_decision() {
             return self.nodes.ask(&request).await;
@@ -179,7 +220,11 @@ impl Sender {
         let issued = answer.and_then(|answer| self.nodes.clients[node].parse::<WriteTicket>(&answer));
         match issued.map_err(SessionError::from) {
             Err(SessionError::OutcomeUnknown(cause)) => Err(SessionError::Unavailable(cause)),
-            issued => issued.map(|issued| self.ticket = Some(issued.ticket)),
+            issued => {
+                let WriteTicket { ticket, shared_writes } = issued?;
+                (self.ticket, self.sharing.is_offered) = (Some(ticket), shared_writes);
+                Ok(())
+            }
         }
     }
 }
@@ -189,6 +234,13 @@ impl Drop for Sender {
     fn drop(&mut self) {
         self.backlog.send_modify(|backlog| *backlog = Backlog::default());
     }
+}
+
+/// The result of a write in a shared request, as the answer to a request of its own.
+fn as_if_alone(result: Result<Receipt, Error>) -> WriteResult {
+    let receipt = result?;
+    let body = serde_json::to_vec(&receipt).unwrap_or_default();
+    Ok(Answer { clock: Some(receipt.clock), etag: None, replayed: false, warning: None, body })
 }
 
 async fn repeat(nodes: &Nodes, node: usize, request: &Request, number: &str, since: SystemTime) -> WriteResult {
@@ -203,7 +255,8 @@ async fn repeat(nodes: &Nodes, node: usize, request: &Request, number: &str, sin
         use ProblemKind::{Internal, Storage, StorageFull};
         let is_broken = error.is_applied() || matches!(error.kind(), Some(Internal | Storage | StorageFull));
         let error = SessionError::from(error);
-        if covers_first_attempt(&error) {
+        // The writes of a refused shared request would be sent again, while its first attempt may still arrive.
+        if covers_first_attempt(&error) && !request.path.starts_with(shared::PATH) {
             return Err(error);
         }
         // The node would give each further repeat the same answer. The later writes must not wait for that.

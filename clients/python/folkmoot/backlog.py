@@ -1,12 +1,12 @@
 """The writes that have no result yet, in the order in which they are sent."""
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cached_property
 from itertools import chain, islice
 from typing import Any, Literal
 
-from . import batches
+from . import shared
 from .drivers import Flag
 from .errors import QueueFull
 from .request import Request
@@ -19,15 +19,15 @@ BYTES_MAX = 16 << 20
 
 
 class Write(Flag[Any]):
-    """Its value is the body of the answer. `make_part` is set if the write can travel with others."""
+    """Its value is the body of the answer."""
 
-    def __init__(self, request: Request, priority: Priority, make_part: Callable[[], batches.Part] | None) -> None:
+    def __init__(self, request: Request, priority: Priority) -> None:
         Flag.__init__(self)
-        self.request, self.priority, self.make_part = request, priority, make_part
+        self.request, self.priority = request, priority
 
     @cached_property
-    def part(self) -> batches.Part | None:
-        return part if self.make_part and not (part := self.make_part()).travels_alone else None
+    def part(self) -> shared.Part | None:
+        return shared.Part.of(self.request)
 
     def shares_document(self, other: "Write") -> bool:
         path = self.request.path.partition("?")[0]
@@ -66,22 +66,19 @@ class Backlog:
         self._lanes[write.priority].appendleft(write)
         self._count, self.bytes = self._count + 1, self.bytes + len(write.request.body)
 
-    def next_group(self, calls_max: int) -> list[Write]:
+    def next_group(self, may_share: bool) -> list[Write]:
         """The first write, and the following ones that can share its request."""
         first = next(iter(self))
-        if len(self._lanes[first.priority]) == 1 or not first.part:
+        if not may_share or len(self._lanes[first.priority]) == 1 or not first.part:
             return [first]
-        group, names, count, size = list[Write](), set[str](), 0, 0
-        for write in islice(self._lanes[first.priority], calls_max):
+        group, size = list[Write](), 0
+        for write in islice(self._lanes[first.priority], shared.WRITES_MAX):
             part = write.part
-            # Each write of a document gets its own request, so that the history has each version.
-            if not part or part.durability != first.part.durability or not names.isdisjoint(part.names):
+            if not part or part.durability != first.part.durability:
                 break
-            count, size = count + len(part.names), size + len(part.text)
-            if count > batches.WRITES_MAX or size > batches.BYTES_MAX:
+            if (size := size + len(part.lines)) > shared.BYTES_MAX:
                 break
             group.append(write)
-            names.update(part.names)
         return group or [first]
 
     def finish(self, write: Write, error: Exception | None, value: Any = None) -> None:

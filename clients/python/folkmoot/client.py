@@ -7,10 +7,9 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequenc
 from math import inf
 from typing import Any, Self, TypedDict, Unpack
 
-from . import leases
+from . import batches, leases
 from .arguments import checked
 from .backlog import Priority
-from .batches import Part, request_of
 from .cache import AsyncCache, Waiters
 from .documents import Document, Neighbour, Receipt, path_of
 from .drivers import BLOCKING, AsyncioDriver
@@ -223,7 +222,7 @@ class AsyncClient:
         self, writes: Sequence[Mapping[str, Any]], *, durability: str | None = None, priority: Priority = "normal"
     ) -> Future[Receipt]:
         """Applies all writes or none. A write looks like `{"op": "put", "collection": …, "id": …, "fields": {…}}`."""
-        return self._add_batch(Part.of(list(writes), durability), priority)
+        return self._writes.add(batches.request_of(list(writes), durability), Receipt.of, priority)
 
     def subscribe(self, prefix: str, where: str | None = None) -> AsyncGenerator[Change, None]:
         """Yields `Enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `Synced`, then each change.
@@ -339,9 +338,6 @@ class AsyncClient:
         self._nodes.close()
         await self._writes.flush(RELEASE_MAX)
 
-    def _add_batch(self, part: Part, priority: Priority = "normal") -> Future[Receipt]:
-        return self._writes.add(request_of([part]), Receipt.of, priority, lambda: part)
-
     def _change(
         self, method: str, name: str, body: Any, media: str, if_match: str | None, priority: Priority, params: Object
     ) -> Future[Receipt]:
@@ -350,20 +346,7 @@ class AsyncClient:
             request = Request.of(method, path_of(name), body, params, headers | given(**{"if-match": if_match}))
         else:
             request = Request(method, path_of(name), b"" if body is None else encode(body), headers)
-
-        def part() -> Part:
-            collection, _, id = name.partition("/")
-            write = {"op": method.lower(), "collection": collection, "id": id, "upsert": params.get("upsert")}
-            write |= given(diff=params.get("diff"))
-            text = encode(write)
-            if request.body:
-                # The caller may have changed `body` meanwhile.
-                text = b'%b,"%b":%b}' % (text[:-1], b"ops" if "ops" in media else b"fields", request.body)
-            return Part([name], text, params.get("durability"))
-
-        # A conditional write often fails, and the others would then have to travel again.
-        is_alone = if_match is not None or media == "json-patch+json" or "token" in params
-        return self._writes.add(request, Receipt.of, priority, None if is_alone else part)
+        return self._writes.add(request, Receipt.of, priority)
 
 
 def _dicts_in(value: Any) -> list[Any]:

@@ -52,7 +52,7 @@ class Receipt:
     """A node has saved a write."""
 
     dot: str | None
-    """The id of the write. It may be None if nothing had to change. Writes that travelled together share one."""
+    """The id of the write. It may be None if nothing had to change."""
     clock: str
     durability: str
 

@@ -18,7 +18,7 @@ from itertools import islice
 from math import inf
 from typing import Any, TypeVar, cast
 
-from . import batches
+from . import shared
 from .backlog import BYTES_MAX, PRIORITIES, Backlog, Priority, Write
 from .drivers import BLOCKING, AsyncioDriver, Flag, in_thread
 from .errors import FolkmootError, NodeGone, OutcomeUnknown, QueueFull, Refused, Unavailable
@@ -66,7 +66,7 @@ class Writes:
         # Whoever removes an arrival from this list is responsible for its write.
         self._arrivals = list[_Arrival]()
         self._ticket: str | None = None
-        self._number, self._group_max = 0, batches.WRITES_MAX
+        self._number, self._sharing = 0, shared.Sharing()
         # The node that has confirmed the last write at its first attempt, and the time of that answer.
         self._confirmed: tuple[int, float] | None = None
         # The sender continues after this attempt or this failure, if it has taken over or was cancelled.
@@ -76,14 +76,7 @@ class Writes:
     def __len__(self) -> int:
         return len(self._arrivals) + len(self._backlog)
 
-    def add(
-        self,
-        request: Request,
-        parse: Callable[[Any], T],
-        priority: Priority = "normal",
-        part: Callable[[], batches.Part] | None = None,
-    ) -> asyncio.Future[T]:
-        """`part` makes the form in which the write can travel with others. It may be called later."""
+    def add(self, request: Request, parse: Callable[[Any], T], priority: Priority = "normal") -> asyncio.Future[T]:
         if self.nodes.closed:
             raise Unavailable("the client is closed")
         if priority not in PRIORITIES:
@@ -91,7 +84,7 @@ class Writes:
         if (size := len(request.body)) > BYTES_MAX:
             detail = f"this write has {size} bytes, and a node accepts at most {BYTES_MAX // 2}: split the data"
             raise Refused(413, {"type": "urn:folkmoot:problem:body-too-large", "detail": detail})
-        write = Write(request, priority, part)
+        write = Write(request, priority)
         if type(self._driver) is not AsyncioDriver:
             # A caller that blocks only awaits the result.
             return cast("asyncio.Future[T]", (self._block if self.wait == inf else self._block_in_time)(write, parse))
@@ -219,8 +212,21 @@ class Writes:
         with self._mutex:
             self._attempt = None
             self._session.gaps += isinstance(error, OutcomeUnknown)
+            self._sharing.alone = max(self._sharing.alone - 1, 0)
             for write in list(self._backlog.sent) or list(islice(self._backlog, 1)):
                 self._backlog.finish(write, error, body)
+
+    def _finish_each(self, results: list[shared.Result]) -> None:
+        """Ends a shared request. A write without a result stays in the queue."""
+        with self._mutex:
+            self._sharing.note(results)
+            self._session.gaps += any(isinstance(it, OutcomeUnknown) for it in results)
+            sent, self._backlog.sent, self._attempt = self._backlog.sent, {}, None
+            for write, result in zip(sent, results):
+                if isinstance(result, FolkmootError):
+                    self._backlog.finish(write, result)
+                elif result:
+                    self._backlog.finish(write, None, result)
 
     async def _send_all(self) -> None:
         while True:
@@ -233,8 +239,10 @@ class Writes:
                 if self.nodes.closed:
                     raise Unavailable("the client is closed")
                 if answer := await (self._repeat(self._attempt) if backlog.sent else self._deliver()):
-                    self._group_max = min(2 * self._group_max, batches.WRITES_MAX)
-                    self._finish(None, answer.body)
+                    if len(backlog.sent) > 1:
+                        self._finish_each(shared.results_of(answer.body))
+                    else:
+                        self._finish(None, answer.body)
                     if self._driver is not BLOCKING:
                         # The caller often has its next write ready, which then needs no new sender.
                         await asyncio.sleep(0)
@@ -244,8 +252,8 @@ class Writes:
                 elif self.nodes.closed:
                     self._finish(Unavailable("the client was closed before it sent this write"))
                 elif isinstance(error, Refused) and len(backlog.sent) > 1:
-                    # Nothing was written. Halve the group until the refused write is alone, and gets its own error.
-                    self._group_max, backlog.sent = len(backlog.sent) // 2, {}
+                    # Nothing was written. Each write gets its own error when it travels alone.
+                    self._finish_each([])
                 else:
                     self._finish(error)
 
@@ -263,12 +271,12 @@ class Writes:
                 with self._mutex:
                     if not self._backlog:
                         break
-                    group = self._backlog.next_group(self._group_max)
+                    group = self._backlog.next_group(self._sharing.is_offered and not self._sharing.alone)
                     self._backlog.sent, self._attempt, request = dict.fromkeys(group), None, group[0].request
                 if _is_vote(request):
                     break
                 if len(group) > 1:
-                    request = batches.request_of([write.part for write in group if write.part])
+                    request = shared.request_of([write.part for write in group if write.part])
                 self._attempt = self._new_attempt(node, request)
                 return await self._send(self._attempt)
             except OutcomeUnknown as error:
@@ -276,8 +284,7 @@ class Writes:
                     raise
                 return await self._repeat(self._attempt)
             except FolkmootError as error:
-                # A full node may still take a part of a group, such as its deletions.
-                if _is_final(error) or (is_full(error) and len(self._backlog.sent) > 1):
+                if _is_final(error):
                     raise
                 self._backlog.sent = {}
                 if not _is_stale(error):
@@ -312,7 +319,8 @@ class Writes:
             return
         request = Request.of("GET", "/v1/ticket", params={"previous": self._ticket})
         try:
-            self._ticket = (await self.nodes.send(node, request, None)).body["ticket"]
+            issued = (await self.nodes.send(node, request, None)).body
+            self._ticket, self._sharing.is_offered = issued["ticket"], issued.get("shared_writes", False)
         except OutcomeUnknown as error:
             raise Unavailable(str(error)) from error
 
@@ -328,7 +336,9 @@ class Writes:
                 return answer
             except FolkmootError as error:
                 cause = str(error)
-                if isinstance(error, Refused) and _covers_first_attempt(error):
+                # The writes of a refused shared request would be sent again, while its first attempt may still arrive.
+                is_shared = attempt.request.path.startswith(shared.PATH)
+                if isinstance(error, Refused) and _covers_first_attempt(error) and not is_shared:
                     raise
                 if _ends_repeats(error, is_repeat=True):
                     break

@@ -9,7 +9,7 @@ def test_gathered_writes_share_requests(nodes: list[str], requests: list[str]) -
     async def main() -> None:
         async with folkmoot.connect(nodes[0]) as client:
             await asyncio.gather(*(client.put(f"gathered/{n:04}", {"n": n}) for n in range(1_200)))
-            assert [path for path in requests if "ticket" not in path] == ["/v1/batch"] * 2
+            assert [path for path in requests if "ticket" not in path] == ["/v1/writes?durability=local"] * 5
             assert [it.fields["n"] async for it in client.find("gathered")] == list(range(1_200))
 
     asyncio.run(main())

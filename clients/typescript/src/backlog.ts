@@ -3,6 +3,7 @@
 import { QueueFull, Refused } from "./errors.js";
 import type { Priority } from "./messages.js";
 import type { Request } from "./nodes.js";
+import { SharedRequest } from "./shared.js";
 
 const PRIORITIES: Priority[] = ["urgent", "high", "normal", "low"];
 /** The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts. */
@@ -27,8 +28,8 @@ export class Write {
 }
 
 export class Backlog {
-  /** The write that a node may have received. No other write can overtake or displace it. */
-  sent?: Write;
+  /** The writes that a node may have received. No other write can overtake or displace them. */
+  sent = new Set<Write>();
   private lanes = PRIORITIES.map(() => new Set<Write>());
   private bytes = 0;
 
@@ -44,7 +45,22 @@ export class Backlog {
 
   /** The backlog must not be empty. */
   first(): Write {
-    return this.sent ?? this.all().next().value;
+    return this.all().next().value;
+  }
+
+  /**
+   * Returns the request for the first write. With `mayShare`, it also has the next writes of the same priority, as far
+   * as they fit. Marks these writes as sent.
+   */
+  sendNext(mayShare: boolean): Request {
+    const [first, shared] = [this.first(), new SharedRequest()];
+    const lane = this.lanes.find((it) => it.has(first))!;
+    this.sent = new Set([first]);
+    for (const write of mayShare && lane.size > 1 ? lane : []) {
+      if (!shared.add(write.request)) break;
+      this.sent.add(write);
+    }
+    return this.sent.size > 1 ? shared.finish() : first.request;
   }
 
   add(write: Write, priority: Priority): void {
@@ -64,17 +80,17 @@ export class Backlog {
     this.bytes += write.bytes;
   }
 
-  remove(write = this.first()): Write {
+  remove(write: Write): Write {
     for (const lane of this.lanes) lane.delete(write);
     this.bytes -= write.bytes;
-    if (write === this.sent) this.sent = undefined;
+    this.sent.delete(write);
     return write;
   }
 
   /** Displaces the newest writes of the priority `low`, but only if that makes enough room. */
   private makeRoom(write: Write, priority: Priority): void {
     const low = priority === "low" ? [] : [...this.lanes.at(-1)!];
-    const spare = low.filter((other) => other !== this.sent && !write.sharesDocument(other));
+    const spare = low.filter((other) => !this.sent.has(other) && !write.sharesDocument(other));
     const displaced: Write[] = [];
     let bytes = this.bytes + write.bytes;
     while (this.length - displaced.length >= this.writesMax || bytes > BYTES_MAX) {

@@ -1,4 +1,4 @@
-// Sends writes one at a time. Each is applied at most once.
+// Sends one request at a time, with as many waiting writes as fit. Each write is applied at most once.
 //
 // A node recognises the repeat of a write by its ticket and its number, but only if it has the first write. So after a
 // lost answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
@@ -8,6 +8,7 @@ import { OutcomeUnknown, Refused, Unavailable, isFinal, isFull, isLasting, tempo
 import type { Priority } from "./messages.js";
 import { type Answer, CLOCK, type Nodes, type Request, SILENCE_MS_MAX, request } from "./nodes.js";
 import type { Session } from "./retry.js";
+import { type Result, SHARED_PATH, Sharing, resultsOf } from "./shared.js";
 
 /**
  * A write is never repeated later than this. It may have an idempotency key of the caller, and by default, the nodes
@@ -29,6 +30,7 @@ export class Writes {
   private isSending = false;
   private ticket?: string;
   private number = 0;
+  private sharing = new Sharing();
   /** The node that has confirmed the last write at its first attempt, and the time of that answer. */
   private confirmed?: { node: number; atMs: number };
 
@@ -63,13 +65,35 @@ export class Writes {
         const answer = await this.deliver();
         this.session.advance(sent, answer.headers.get(CLOCK));
         this.session.succeeded();
-        this.backlog.remove().resolve(answer.body);
+        if (this.backlog.sent.size > 1) this.finishEach(resultsOf(answer.body));
+        else this.finish((write) => write.resolve(answer.body));
       } catch (error) {
         if (error instanceof OutcomeUnknown) this.session.gaps++;
-        this.backlog.remove().reject(error);
+        // After a refusal, nothing was written. Each write gets its own error when it travels alone.
+        if (error instanceof Refused && this.backlog.sent.size > 1) this.finishEach([]);
+        else this.finish((write) => write.reject(error));
       }
     }
     this.isSending = false;
+  }
+
+  /** Ends the sent writes, or else the first one. */
+  private finish(settle: (write: Write) => void): void {
+    this.sharing.alone = Math.max(this.sharing.alone - 1, 0);
+    const writes = this.backlog.sent.size ? [...this.backlog.sent] : [this.backlog.first()];
+    for (const write of writes) settle(this.backlog.remove(write));
+  }
+
+  /** Ends a shared request. A write without a result stays in the queue. */
+  private finishEach(results: Result[]): void {
+    this.sharing.note(results);
+    if (results.some((it) => it instanceof OutcomeUnknown)) this.session.gaps++;
+    for (const [index, write] of [...this.backlog.sent].entries()) {
+      const result = results[index];
+      if (result instanceof Error) this.backlog.remove(write).reject(result);
+      else if (result) this.backlog.remove(write).resolve(result);
+    }
+    this.backlog.sent.clear();
   }
 
   /** Tries the nodes in turn, until one may have received a write. */
@@ -80,7 +104,7 @@ export class Writes {
       try {
         await this.prepare(node);
         // Choose the write only now, because a more urgent one may have come meanwhile.
-        const { request } = (this.backlog.sent = this.backlog.first());
+        const request = this.backlog.sendNext(this.sharing.isOffered && !this.sharing.alone);
         // The voters do not recognise a repeat, and the later writes must not wait for the end of a partition. So this
         // is not awaited here, and each error is final.
         if (/[?&]durability=quorum(&|$)/.test(request.path)) return this.nodes.ask(request, this.session);
@@ -96,7 +120,7 @@ export class Writes {
           return await this.repeat(attempt);
         }
         const failure = isStale(error) ? (error as Refused) : temporary(error);
-        this.backlog.sent = undefined;
+        this.backlog.sent.clear();
         if (isStale(error)) {
           // Take a new id, because a copy of this process may use the old one.
           this.ticket = undefined;
@@ -122,6 +146,7 @@ export class Writes {
     const { body } = await this.nodes.sendWatched(node, request("GET", "/v1/ticket", { params }));
     if (!body?.ticket) throw new Unavailable(`${this.nodes.urls[node]} returned no ticket: is it a Folkmoot node?`);
     this.ticket = body.ticket;
+    this.sharing.isOffered = body.shared_writes === true;
   }
 
   private async repeat({ node, request, since }: Attempt): Promise<Answer> {
@@ -133,7 +158,8 @@ export class Writes {
         return await this.nodes.sendWatched(node, request, this.session.clock ?? "");
       } catch (error) {
         cause = error;
-        if (error instanceof Refused && coversFirstAttempt(error)) throw error;
+        // The writes of a refused shared request would be sent again, while its first attempt may still arrive.
+        if (error instanceof Refused && coversFirstAttempt(error) && !request.path.startsWith(SHARED_PATH)) throw error;
         if (endsRepeats(error, true)) break;
         const [failure, ageMs] = [temporary(error), Date.now() - since];
         // Giving up early helps only if the next write has another node to go to.

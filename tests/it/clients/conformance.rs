@@ -14,7 +14,7 @@ use folkmoot_client::{
 use folkmoot_contract::base::task_state::TaskState;
 use folkmoot_contract::base::tasks::TaskSpec;
 use folkmoot_contract::{
-    LockGrant, NewMessage, QueueClaim, QueueClaimRequest, Search, TaskClaim, TaskGivenBack, TaskProgress,
+    LockGrant, NewMessage, QueueClaim, QueueClaimRequest, Receipt, Search, TaskClaim, TaskGivenBack, TaskProgress,
 };
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt, TryFutureExt, TryStreamExt};
@@ -165,18 +165,16 @@ fn start(session: Session, command: Value) -> Started {
     let options = WriteOptions { durability, upsert: command["upsert"] == true, request, ..WriteOptions::default() };
     let session = session.with_priority(command["priority"].as_str().unwrap_or("normal").parse().unwrap());
     match text(&command, "do") {
-        "put" => queued(session.put(&address(&command), command["fields"].as_object().unwrap().clone(), &options)),
-        "create" => {
-            queued(session.create(&address(&command), command["fields"].as_object().unwrap().clone(), &options))
-        }
+        "put" => dot(session.put(&address(&command), command["fields"].as_object().unwrap().clone(), &options)),
+        "create" => dot(session.create(&address(&command), command["fields"].as_object().unwrap().clone(), &options)),
         "patch" if command["patch"][0]["op"].is_string() => {
-            queued(session.patch(&address(&command), Body::json_patch(command["patch"].clone()), &options))
+            dot(session.patch(&address(&command), Body::json_patch(command["patch"].clone()), &options))
         }
         "patch" => {
             let body = if command["patch"].is_array() { Body::operations } else { Body::merge_patch };
-            queued(session.patch(&address(&command), body(command["patch"].clone()), &options))
+            dot(session.patch(&address(&command), body(command["patch"].clone()), &options))
         }
-        "delete" => queued(session.delete(&address(&command), &options)),
+        "delete" => dot(session.delete(&address(&command), &options)),
         "write" => {
             let (method, body) = (text(&command, "method").parse().unwrap(), Body::json(command["body"].clone()));
             queued(session.write(method, text(&command, "path"), Some(body)))
@@ -189,6 +187,10 @@ fn start(session: Session, command: Value) -> Started {
         "acknowledge" => queued(session.inbox(text(&command, "name")).acknowledge(text(&command, "position"))),
         _ => run(session, command).boxed(),
     }
+}
+
+fn dot(pending: Result<Pending<Receipt>, SessionError>) -> Started {
+    ready(pending).and_then(|pending| pending.map_ok(|receipt| json!(receipt.dot))).boxed()
 }
 
 fn queued<T: DeserializeOwned + 'static>(pending: Result<Pending<T>, SessionError>) -> Started {

@@ -3,5 +3,6 @@
 pub mod conformance;
 pub mod python;
 pub mod repeats;
+pub mod shared;
 pub mod two_agents;
 pub mod waits;

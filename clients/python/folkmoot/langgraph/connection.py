@@ -116,14 +116,14 @@ class Writer:
     async def write(self, groups: Sequence[Group], durability: str | None = None) -> None:
         """Writes the groups in order, in as few batches as possible. If a value is not JSON, it writes nothing."""
         for batch in groups if len(groups) == 1 else list(self._batches(groups)):
-            await self._client._add_batch(batches.Part.of(batch, durability))
+            await self._client._writes.add(batches.request_of(batch, durability), dict)
 
     async def write_each(self, groups: Sequence[Group]) -> list[Exception | None]:
         """Returns the error of each group. It is like one `write` for each, without the cost of a task for each."""
         try:
-            part = batches.Part.of([write for group in groups for write in group], None)
-            if len(groups) == 1 or len(part.text) <= batches.BYTES_MAX:
-                await self._client._add_batch(part)
+            request = batches.request_of([write for group in groups for write in group])
+            if len(groups) == 1 or len(request.body) <= batches.BYTES_MAX:
+                await self._client._writes.add(request, dict)
                 return [None] * len(groups)
         except (Refused, TypeError, ValueError) as error:
             if len(groups) == 1:
