@@ -58,7 +58,10 @@ impl World {
             (Some(history), DiskWrite::Append(append), true) => _ = archive_record(&history.archive, &append.record),
             (Some(history), DiskWrite::Flush(flush), false) => {
                 archive_record(&history.archive, &flush.record);
-                history.archive.save(&process.replica.schemas().omitted_fields()).expect("files in memory do not fail");
+                history
+                    .archive
+                    .save(&process.replica.schemas().omitted_fields(), &|| ())
+                    .expect("files in memory do not fail");
             }
             _ => {}
         }
@@ -135,7 +138,7 @@ impl Driver {
         } else {
             exchange.tick(archive, &now);
             upkeep
-                .tick(archive, &now, || process.replica.base_snapshot().finish())
+                .tick(archive, &now, || process.replica.base_snapshot().finish(), &|| ())
                 .expect("files in memory do not fail");
         }
         for output in exchange.take_outputs() {

@@ -141,8 +141,7 @@ impl Builder {
         self
     }
 
-    /// Selects the kind of store. The default is `Sled`. `Redb` opens large stores faster. With `Memory`, only the key
-    /// of the node is on the disk.
+    /// Selects the kind of store. The default is `Sled`. With `Memory`, only the key of the node is on the disk.
     pub fn store(mut self, kind: StoreKind) -> Self {
         self.store = kind;
         self

@@ -147,8 +147,7 @@ settings! {
 
     /// The store: sled, redb, or memory (all data is lost when the node stops).
     ///
-    /// `sled` and `redb` write equally fast. `redb` starts faster with much data. You cannot change the store of an
-    /// existing data directory.
+    /// `sled` and `redb` write equally fast. You cannot change the store of an existing data directory.
     store: StoreKind = one("sled|redb|memory", str::parse).default("sled")
         => ToBuilder(Builder::store);
 

@@ -82,7 +82,7 @@ mod part_tests;
 pub mod test_cluster;
 
 pub use config::{Config, Expiry};
-pub use disk::load::{LoadError, Loaded, Loader};
+pub use disk::load::{LoadError, Loaded, Loader, PageReader, ReadDocuments};
 pub use hooks::Mutant;
 pub use incident::Incident;
 pub use io::{Event, Input, LinkId, Liveness, Now, Output, Ticket};

@@ -26,8 +26,8 @@ const TICK: Duration = Duration::from_secs(1);
 const IDLE_TICK: Duration = Duration::from_secs(5);
 /// Longer than [`PATIENCE_MS`], so that a gap is closed before the thread slows down.
 const IDLE_AFTER: Duration = Duration::from_secs(15);
-/// A tick deletes the history up to one base. While space is short, the next one follows sooner.
-const SHRINKING_TICK: Duration = Duration::from_millis(50);
+/// A tick deletes the history up to one base. While space is short, or merges wait, the next one follows sooner.
+const URGENT_TICK: Duration = Duration::from_millis(50);
 /// A node that leaves asks at this interval whether a peer has its ops.
 const HANDOVER_EVERY: Duration = Duration::from_millis(50);
 /// The time limit for a reply of a peer, and for missing ops to arrive.
@@ -59,6 +59,7 @@ pub(crate) struct Archiver {
     pub archive: Archive,
     pub requests: mpsc::SyncSender<Request>,
     pub bytes: AtomicUsize,
+    pub unmerged_bytes: AtomicUsize,
     health: Mutex<Health>,
 }
 
@@ -96,14 +97,15 @@ impl Archiver {
         let archive = archive.map_err(|error| RunError::Failed(format!("{error}, or start with `--history off`")))?;
         let (sender, requests) = mpsc::sync_channel(REQUESTS_MAX);
         let upkeep = retention.map(|retention| Upkeep::new(retention, PATIENCE_MS));
-        let history = Self { archive, requests: sender, bytes: AtomicUsize::new(0), health: Mutex::default() };
+        let (bytes, unmerged_bytes, health) = Default::default();
+        let history = Self { archive, requests: sender, bytes, unmerged_bytes, health };
         Ok((history, HistoryThread { requests, upkeep, files }))
     }
 
     /// Saves the ops that are only in memory. After a failure, the history thread tries again.
-    pub fn save(&self, node: &Runtime) {
+    pub fn save(&self, node: &Runtime, pause: &dyn Fn()) {
         let Ok(omitted) = node.replica.read_intact().map(|replica| replica.schemas().omitted_fields()) else { return };
-        let error = self.archive.save(&omitted).err();
+        let error = self.archive.save(&omitted, pause).err();
         error.iter().for_each(|error| tracing::warn!(%error, "cannot save the history; trying again later"));
         self.health.lock().unsaved = error.map(|error| (Instant::now() + Duration::from_millis(PATIENCE_MS), error));
     }
@@ -129,7 +131,7 @@ impl Archiver {
     fn check_health(&self, node: &Runtime, upkeep: &Upkeep) {
         // An idle node does not flush, and the log no longer has these ops.
         if self.health.lock().unsaved.as_ref().is_some_and(|(due, _)| *due <= Instant::now()) {
-            node.watchdog.watch(Operation::History, self.write_bytes(), || self.save(node));
+            node.watchdog.watch(Operation::History, self.write_bytes(), || self.save(node, &|| ()));
         }
         let (space, damage) = (self.archive.check_space(), self.archive.damage());
         let mut health = self.health.lock();
@@ -192,7 +194,7 @@ impl HistoryThread {
     /// Runs until [`Request::Stop`], or until the node breaks.
     pub fn run(mut self, node: &Arc<Runtime>) {
         self.files.iter().for_each(|files| _ = files.limiter.set(Box::new(Arc::downgrade(node))));
-        let Archiver { archive, bytes, .. } = &node.effects.history;
+        let Archiver { archive, bytes, unmerged_bytes, .. } = &node.effects.history;
         let mut exchange = Exchange::new(PATIENCE_MS, rand::random());
         let (mut queries, mut readers, mut due) = (VecDeque::new(), Vec::new(), Instant::now() + TICK);
         let (mut activity, mut active_at, mut relief) = (0, Instant::now(), super::disk_budget::Relief::default());
@@ -243,21 +245,22 @@ impl HistoryThread {
                 // The state of a broken node must not become a base. Unwinding ends this thread.
                 let state = || node.replica.read_intact().unwrap_or_else(|broken| resume_unwind(Box::new(broken)));
                 let snapshot = || state().base_snapshot();
-                let tick = || upkeep.tick(archive, &now, || snapshot().finish());
+                let tick = || upkeep.tick(archive, &now, || snapshot().finish(), &|| node.pressure.pause());
                 if !is_at_rest {
                     let bytes = node.effects.history.write_bytes();
                     if let Err(error) = node.watchdog.watch(Operation::History, bytes, tick) {
                         tracing::warn!(%error, "the upkeep of the history failed; trying again later");
                     }
-                    let rest_ms = if upkeep.is_shrinking { 0 } else { upkeep.rest_ms() };
+                    let rest_ms = if upkeep.is_shrinking || upkeep.unmerged_bytes > 0 { 0 } else { upkeep.rest_ms() };
                     rests_until = Instant::now() + Duration::from_millis(rest_ms);
                 }
                 bytes.store(upkeep.bytes, Ordering::Relaxed);
+                unmerged_bytes.store(upkeep.unmerged_bytes, Ordering::Relaxed);
                 node.effects.history.check_health(node, upkeep);
                 node.disk_budget.expect_base(upkeep.base_bytes);
                 // After a failure of the store, a base would wait for its commit for ever.
-                if upkeep.is_shrinking && node.trouble.lock().is_none() {
-                    due = Instant::now() + SHRINKING_TICK;
+                if (upkeep.is_shrinking || upkeep.is_behind) && node.trouble.lock().is_none() {
+                    due = Instant::now() + URGENT_TICK;
                     continue;
                 }
             }

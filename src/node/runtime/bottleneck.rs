@@ -73,7 +73,11 @@ impl Bottleneck {
             let help = "The share of the last 2 s in which a resource was busy";
             labelled(gauge("folkmoot_busy_ratio", help, share), [("resource", name)])
         });
-        flags.chain(shares).collect()
+        let backlogs = node.backlogs().map(|(work, bytes)| {
+            let help = "The data that waits for a kind of background work";
+            labelled(gauge("folkmoot_backlog_bytes", help, bytes as f64), [("work", work)])
+        });
+        flags.chain(shares).chain(backlogs).collect()
     }
 }
 

@@ -1,7 +1,8 @@
 //! The two threads that write to the disk. The log thread makes commits durable. The store thread runs flushes, so that
-//! commits do not wait for them.
+//! commits do not wait for them. Between two flushes, it compacts the store.
 
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -19,12 +20,17 @@ use super::supervisor::Ends;
 use super::watchdog::{self, Operation};
 use crate::runtime::archive::{HistoryThread, Request};
 use crate::runtime::handle::Runtime;
-use crate::store::{DataDir, FlushStep, Log, LogDir, Store, StoreError};
+use crate::store::{DataDir, FlushStep, Log, LogDir, STEP_BYTES, Store, StoreError};
 
 /// While the store thread has no work, it returns free memory at this interval.
 const RELEASE_EVERY: Duration = Duration::from_secs(2);
 /// The same, while the whole process takes less than 1 % of a core.
 const IDLE_RELEASE_EVERY: Duration = Duration::from_secs(10);
+/// After a flush, a compaction may read this many times the size of that flush, even if the next one waits. So it ends
+/// before the store has grown by a quarter, however fast the clients write.
+const COMPACTION_FACTOR: u64 = 4;
+/// A larger flush counts as this size. It comes from a catch-up, and the next flush must not wait for long.
+const COUNTED_BYTES_MAX: usize = 64 << 20;
 
 /// A queue has at most one job, because the replica waits for its result.
 struct Job<T> {
@@ -65,6 +71,7 @@ impl Drop for Done {
 pub(crate) struct Disk {
     queues: Mutex<Option<Queues>>,
     closed: watch::Receiver<bool>,
+    uncompacted_bytes: AtomicU64,
 }
 
 struct Queues {
@@ -83,7 +90,8 @@ impl Disk {
     pub fn new() -> (Self, DiskThreads) {
         let (appends, flushes, closed) = (mpsc::channel(), mpsc::channel(), watch::channel(false));
         let queues = Mutex::new(Some(Queues { appends: appends.0, flushes: flushes.0 }));
-        (Self { queues, closed: closed.1 }, DiskThreads { appends: appends.1, flushes: flushes.1, closed: closed.0 })
+        let disk = Self { queues, closed: closed.1, uncompacted_bytes: AtomicU64::new(0) };
+        (disk, DiskThreads { appends: appends.1, flushes: flushes.1, closed: closed.0 })
     }
 
     /// Starts a write. Does nothing after [`Disk::close`].
@@ -152,12 +160,21 @@ impl DiskThreads {
         })?;
         let node = inner.clone();
         supervisor.spawn_thread("store", Ends::WithNode, move || {
-            while let Some(job) = next_flush(&self.flushes) {
-                let ticket = job.ticket;
+            let mut next = next_flush(&self.flushes);
+            while let Some(job) = next {
+                let (ticket, mut flushed) = (job.ticket, None);
                 job.run(&node, |flush| {
                     node.save_history(flush);
-                    store.iter_mut().try_for_each(|(store, log)| run_flush(&node, store, log, ticket, flush))
+                    if let Some((store, log)) = &mut store {
+                        flushed = Some(run_flush(&node, store, log, ticket, flush)?);
+                    }
+                    Ok(())
                 });
+                let waiting = match (&mut store, flushed) {
+                    (Some((store, _)), Some(flushed)) => tidy(&node, store, flushed, &self.flushes),
+                    _ => None,
+                };
+                next = waiting.or_else(|| next_flush(&self.flushes));
             }
             let _ = node.effects.history.requests.send(Request::Stop);
             let _ = (log_thread.join(), history_thread.join());
@@ -167,6 +184,13 @@ impl DiskThreads {
         })?;
         Ok(())
     }
+}
+
+/// The sizes of a flush that has succeeded.
+#[derive(Clone, Copy)]
+struct Flushed {
+    bytes: usize,
+    state_bytes: usize,
 }
 
 fn next_flush(flushes: &mpsc::Receiver<Job<Flush>>) -> Option<Job<Flush>> {
@@ -182,9 +206,15 @@ fn next_flush(flushes: &mpsc::Receiver<Job<Flush>>) -> Option<Job<Flush>> {
     }
 }
 
-fn run_flush(node: &Runtime, store: &mut Store, log: &LogDir, ticket: Ticket, flush: &Flush) -> Result<(), StoreError> {
+fn run_flush(
+    node: &Runtime,
+    store: &mut Store,
+    log: &LogDir,
+    ticket: Ticket,
+    flush: &Flush,
+) -> Result<Flushed, StoreError> {
     let rows = flush.borrowed_rows();
-    let bytes = rows.iter().map(|row| row.bytes()).sum();
+    let bytes: usize = rows.iter().map(|row| row.bytes()).sum();
     let (started, mut since) = (Instant::now(), Instant::now());
     let mut on_step = |step| {
         node.pressure.note_flush_running(started.elapsed());
@@ -203,21 +233,76 @@ fn run_flush(node: &Runtime, store: &mut Store, log: &LogDir, ticket: Ticket, fl
         tracing::warn!(%error, "cannot delete old files of the write-ahead log; the next flush tries again");
     }
     if node.disk_budget.take_shrink(flush.keep_from) {
-        let live_bytes = node.replica.read().state().bytes();
+        let live_bytes = flush.state_bytes;
         match node.watchdog.watch(Operation::Flush, live_bytes, || store.shrink(live_bytes as u64)) {
             Ok(()) => node.disk_budget.shrunk.send_replace(()),
             Err(error) => tracing::warn!(%error, "cannot make the files of the store smaller"),
         }
     }
-    Ok(())
+    Ok(Flushed { bytes, state_bytes: flush.state_bytes })
+}
+
+/// Compacts and converts the store, until nothing is left or the next flush must run. Returns that flush.
+fn tidy(
+    node: &Runtime,
+    store: &mut Store,
+    flushed: Flushed,
+    flushes: &mpsc::Receiver<Job<Flush>>,
+) -> Option<Job<Flush>> {
+    let mut steps_owed = (COMPACTION_FACTOR * flushed.bytes.min(COUNTED_BYTES_MAX) as u64).div_ceil(STEP_BYTES);
+    let mut next = None;
+    loop {
+        if next.is_none() {
+            match flushes.try_recv() {
+                Err(mpsc::TryRecvError::Disconnected) => return None,
+                received => next = received.ok(),
+            }
+        }
+        if node.is_stopping() || next.is_some() && steps_owed == 0 {
+            return next;
+        }
+        let (started, is_short) = (Instant::now(), *node.disk_budget.shortage.borrow());
+        // A conversion needs space, and only saves time.
+        let step = || -> Result<bool, StoreError> {
+            Ok(store.compact(flushed.state_bytes as u64)? || !is_short && store.convert()?)
+        };
+        let stepped = node.watchdog.watch(Operation::Flush, flushed.state_bytes.min(COUNTED_BYTES_MAX), step);
+        node.effects.disk.uncompacted_bytes.store(store.uncompacted_bytes(), Ordering::Relaxed);
+        match stepped {
+            Ok(true) => steps_owed = steps_owed.saturating_sub(1),
+            Ok(false) => return next,
+            Err(error) => {
+                tracing::warn!(%error, "cannot compact the store; the next flush tries again");
+                return next;
+            }
+        }
+        if next.is_none() && node.pressure.is_low() {
+            node.pressure.pace(started.elapsed());
+        }
+    }
 }
 
 impl Runtime {
+    /// The bytes that wait for each kind of background work.
+    pub fn backlogs(&self) -> [(&'static str, u64); 3] {
+        [
+            ("flush", self.pressure.backlog_bytes() as u64),
+            ("compaction", self.effects.disk.uncompacted_bytes.load(Ordering::Relaxed)),
+            ("history", self.effects.history.unmerged_bytes.load(Ordering::Relaxed) as u64),
+        ]
+    }
+
     /// Saves the ops that the flush takes out of the log. A failure does not stop the flush.
     fn save_history(&self, flush: &Flush) {
         archive_record(&self.effects.history.archive, &flush.record);
         let history = &self.effects.history;
-        self.watchdog.watch(Operation::Flush, history.write_bytes() + flush.record.len(), || history.save(self));
+        let pause = || {
+            if !flush.is_commit && self.pressure.is_low() {
+                self.pressure.pause();
+            }
+        };
+        let save = || history.save(self, &pause);
+        self.watchdog.watch(Operation::Flush, history.write_bytes() + flush.record.len(), save);
     }
 
     fn on_written(&self, ticket: Ticket, result: &Result<(), StoreError>) {

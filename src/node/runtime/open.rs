@@ -2,16 +2,19 @@
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
 
 use folkmoot_core::clock::{ClusterId, NodeId, ReplicaId};
 use folkmoot_core::engine::disk::replay::Replay;
 use folkmoot_core::engine::disk::salvage::{Loss, ReadBack, Salvage};
 use folkmoot_core::engine::hooks::Hooks;
 use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
-use folkmoot_core::engine::{LoadError, Loaded, Loader};
+use folkmoot_core::engine::{LoadError, Loaded, Loader, PageReader, ReadDocuments};
 
 use super::settings::RunError;
-use crate::store::{self, Cipher, DataDir, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind, durable};
+use crate::store::{
+    self, Changed, Cipher, DataDir, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind, durable,
+};
 
 /// The maximum number of bytes to recover from one tree of a damaged store.
 const SALVAGED_BYTES_MAX: usize = 256 << 20;
@@ -25,6 +28,10 @@ const UNREAD: &str = "UNREAD";
 
 /// Each start reads the logs of at most this many damaged stores. A log usually has a few MiB.
 const DAMAGED_LOGS_MAX: usize = 8;
+
+/// A start passes documents from one thread to the other in groups of this size, and at most this many groups wait.
+const GROUP_DOCUMENTS: usize = 1_024;
+const GROUPS_MAX: usize = 64;
 
 /// An intact store, or a new one that replaces a damaged store.
 pub(crate) struct Opened {
@@ -211,17 +218,51 @@ fn damaged(error: LoadError) -> StoreError {
 
 /// Reads and checks all rows. The caller then passes the files of the log to the returned [`Replay`].
 pub(crate) fn read_store(store: &Store) -> Result<Replay, StoreError> {
-    let mut loader = if store.is_encrypted() { Loader::unsorted() } else { Loader::default() };
+    let mut loader = Loader::default();
     for tree in Tree::LOADED {
+        if tree == Tree::Cells {
+            read_cells(store, &mut loader)?;
+            continue;
+        }
         let mut taken = Ok(());
-        let scan = if tree == Tree::Cells { Store::scan_unsorted } else { Store::scan };
-        let read = scan(store, tree, &mut |key, value| {
+        let read = store.scan(tree, &mut |key, value| {
             taken = loader.row(tree, key, value);
             if taken.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         taken.map_err(damaged).and(read)?;
     }
     loader.replay(Hooks::default()).map_err(damaged)
+}
+
+/// This thread reads and checks the pages, while another one builds the tables of the state from them.
+fn read_cells(store: &Store, loader: &mut Loader) -> Result<(), StoreError> {
+    let (sender, groups) = mpsc::sync_channel::<ReadDocuments>(GROUPS_MAX);
+    std::thread::scope(|scope| {
+        let adopt = move || groups.into_iter().try_for_each(|group| loader.adopt(group));
+        let thread =
+            std::thread::Builder::new().name("load".to_owned()).spawn_scoped(scope, adopt).map_err(|error| {
+                let cause =
+                    std::io::Error::other(format!("cannot start a thread: {error}. Raise the limit of processes"));
+                StoreError::Io { cause, changed: Changed::Nothing }
+            })?;
+        let read = send_cells(store, sender);
+        let panicked = |_| StoreError::Damaged { what: "its documents caused a panic".to_owned() };
+        thread.join().map_err(panicked)?.map_err(damaged).and(read)
+    })
+}
+
+/// Ends early and without an error if the receiver has ended.
+fn send_cells(store: &Store, sender: mpsc::SyncSender<ReadDocuments>) -> Result<(), StoreError> {
+    let mut reader = if store.is_sorted(Tree::Cells) { PageReader::default() } else { PageReader::unsorted() };
+    let mut taken = Ok(());
+    let read = store.scan_unsorted(Tree::Cells, &mut |key, value| {
+        taken = reader.row(key, value);
+        let goes_on = taken.is_ok() && (reader.complete() < GROUP_DOCUMENTS || sender.send(reader.take()).is_ok());
+        if goes_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    taken.map_err(damaged).and(read)?;
+    _ = sender.send(reader.finish().map_err(damaged)?);
+    Ok(())
 }
 
 /// Reads the intact rows of a tree, at most [`SALVAGED_BYTES_MAX`] bytes.

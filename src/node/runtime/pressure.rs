@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use folkmoot_fleet::write::WriteError;
-use parking_lot::Mutex;
 
 /// Writers get the remaining room at a rate that would fill it in the time of one flush, but at least in this time.
 const FILL_TIME_MIN: Duration = Duration::from_millis(250);
@@ -22,6 +21,8 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 const BUSY_FOR: Duration = Duration::from_millis(10);
 /// The maximum length of such a pause. A shutdown can wait for it.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// The pause after one of the small portions into which the archive cuts its work.
+const PORTION_PAUSE: Duration = Duration::from_micros(500);
 
 #[derive(Debug)]
 pub(crate) struct Pressure {
@@ -32,7 +33,10 @@ pub(crate) struct Pressure {
     backlog_bytes: AtomicUsize,
     /// Writers queue for this lock, which is fair. It holds the time until which earlier writes have used the rate.
     used_until: tokio::sync::Mutex<Instant>,
-    last_write: Mutex<Option<Instant>>,
+    started: Instant,
+    /// Clients count as busy until this time after `started`. It has no lock, because background threads read it, and
+    /// may lose their core at any moment.
+    busy_until_us: AtomicU64,
     /// The time of the last flush, or of the running one if that is longer.
     flush_ms: AtomicU64,
     delayed_us: AtomicU64,
@@ -45,7 +49,8 @@ impl Pressure {
             stop_bytes: 2 * flush_bytes - flush_bytes / 4,
             backlog_bytes: AtomicUsize::new(0),
             used_until: Instant::now().into(),
-            last_write: Mutex::default(),
+            started: Instant::now(),
+            busy_until_us: AtomicU64::new(0),
             flush_ms: AtomicU64::new(0),
             delayed_us: AtomicU64::new(0),
         }
@@ -53,6 +58,11 @@ impl Pressure {
 
     pub fn note_backlog(&self, bytes: usize) {
         self.backlog_bytes.store(bytes, Relaxed);
+    }
+
+    /// The size of the changes that wait for the disk, up to the size at which writers stop.
+    pub fn backlog_bytes(&self) -> usize {
+        self.backlog_bytes.load(Relaxed).min(self.stop_bytes)
     }
 
     pub fn note_flush_running(&self, so_far: Duration) {
@@ -65,12 +75,12 @@ impl Pressure {
 
     /// True if the store can pause without delaying a writer.
     pub fn is_low(&self) -> bool {
-        self.backlog_bytes.load(Relaxed) < self.slow_bytes / 2
+        self.backlog_bytes.load(Relaxed) < self.slow_bytes - self.slow_bytes / 4
     }
 
     /// Waits until the log has room for a write of this size.
     pub async fn admit(&self, bytes: usize) -> Result<(), WriteError> {
-        *self.last_write.lock() = Some(Instant::now());
+        self.busy_until_us.store((self.started.elapsed() + BUSY_FOR).as_micros() as u64, Relaxed);
         if self.backlog_bytes.load(Relaxed) <= self.slow_bytes {
             return Ok(());
         }
@@ -112,10 +122,14 @@ impl Pressure {
     /// Call this after a portion of background work, without any lock. While clients write, the thread then sleeps for
     /// as long as it has worked.
     pub fn pace(&self, worked: Duration) {
-        let is_busy = self.last_write.lock().is_some_and(|at| at.elapsed() < BUSY_FOR);
-        if is_busy {
+        if self.started.elapsed() < Duration::from_micros(self.busy_until_us.load(Relaxed)) {
             std::thread::sleep(worked.min(PAUSE_MAX));
         }
+    }
+
+    /// Like [`Pressure::pace`], for a portion of a fixed size. The pause does not grow while the cores are busy.
+    pub fn pause(&self) {
+        self.pace(PORTION_PAUSE);
     }
 }
 

@@ -5,6 +5,7 @@
 //! backend into `Damaged`. It keeps a reserve of free space. It reopens the backend after a write has failed, for
 //! example on a full disk.
 
+mod cells;
 pub(super) mod flush;
 
 use std::collections::BTreeMap;
@@ -18,10 +19,14 @@ use std::{fmt, io};
 
 use folkmoot_core::engine::rows::persist::{RowRef, StoreWrite, Tree, WriteBatch};
 
+use self::cells::Runs;
 use super::contract::{Changed, KEY_BYTES_MAX, StoreError, Visit};
 use super::durable::{self, OpenPath};
 use super::encryption::{Cipher, rows};
-use super::record::{NUMBER_KEY, checksum_of, end_of, flat_key, seal, tree_checksum_key, tree_of, unseal};
+use super::record::{
+    NUMBER_KEY, checksum_of, end_of, flat_key, seal, stored_trees, tree_checksum_key, tree_of, unseal,
+};
+use super::runs::RunWriter;
 use super::tree_checksum::TreeChecksum;
 use super::watermark::Watermark;
 
@@ -83,6 +88,7 @@ pub struct Store {
     tree_checksums: TreeChecksums,
     /// The number of the last batch.
     number: u64,
+    runs: Runs,
     watermark: Option<Watermark>,
     /// The last batch of the redo file, while the backend lacks it. The watermark has this number already.
     redo_end: Option<u64>,
@@ -122,6 +128,7 @@ impl Store {
             dir,
             tree_checksums,
             number,
+            runs: Runs::default(),
             watermark,
             redo_end: None,
             records_file,
@@ -168,7 +175,9 @@ impl Store {
     /// Writes all of a batch or nothing. Once this returns, the batch survives a power cut. If a batch writes a key
     /// twice, the last write counts.
     pub fn apply(&mut self, batch: &WriteBatch) -> Result<(), StoreError> {
-        self.write(self.flatten(batch.writes.iter().map(RowRef::Write))?)
+        let mut rows = Vec::from_iter(batch.writes.iter().map(RowRef::Write));
+        let mut run = self.arrange(&mut rows)?;
+        self.write(self.flatten(&rows, &mut run)?)
     }
 
     /// Rewrites the files if they are mostly empty. `live_bytes` is the approximate size of the records. A crash in
@@ -178,6 +187,7 @@ impl Store {
         if file_bytes <= EMPTY_BYTES + GROWTH_MAX * live_bytes {
             return Ok(());
         }
+        while self.compact(live_bytes)? {}
         self.prepare(live_bytes as usize)?;
         let Some(backend) = &mut self.backend else { return Err(closed()) };
         (self.stopped, self.replaced_file) = (true, self.records_file.take().map(|(_, open_path)| open_path.path));
@@ -185,13 +195,19 @@ impl Store {
         self.reopen().and(shrunk)
     }
 
-    /// Turns rows into the records of the backend.
-    fn flatten<'a>(&self, rows: impl IntoIterator<Item = RowRef<'a>>) -> Result<FlatWrites, StoreError> {
-        let mut writes = FlatWrites::new();
+    /// Turns rows into the records of the backend. [`Store::arrange`] gives their order, and `run`.
+    fn flatten(&self, rows: &[RowRef<'_>], run: &mut Option<RunWriter>) -> Result<FlatWrites, StoreError> {
+        let (mut writes, has_loose_cells) = (FlatWrites::new(), self.has_records(Tree::Cells));
         for row in rows {
-            let (tree, key, value) = (row.tree(), row.key(), row.value());
+            let (tree, key, mut value) = (row.tree(), row.key(), row.value());
             if key.len() > KEY_BYTES_MAX {
                 return Err(StoreError::KeyTooLong { len: key.len() });
+            }
+            if let Some(run) = run.as_mut().filter(|_| tree == Tree::Cells) {
+                run.push(&key, value.take());
+                if !has_loose_cells {
+                    continue;
+                }
             }
             let mut insert = |key: &[u8], value: Option<&[u8]>| {
                 writes.insert(flat_key(tree, key), value.map(|value| seal(tree, key, value)));
@@ -204,6 +220,7 @@ impl Store {
                 None => insert(&key, value),
             }
         }
+        writes.extend(run.iter_mut().flat_map(|run| self.seal_runs(run.take_records())));
         Ok(writes)
     }
 
@@ -239,10 +256,10 @@ impl Store {
 
     /// Visits the records of a tree in key order, until `visit` returns `Break`. Returns `Damaged` at the first damaged
     /// record; the records before it were good. At the end of the tree, it also returns `Damaged` if records are
-    /// missing. An encrypted store reads and checks the whole tree before it visits the first record.
+    /// missing. Unless the tree [is sorted](Store::is_sorted), it reads all records before it visits the first one.
     pub fn scan(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
-        if !self.is_encrypted() {
-            return self.scan_stored(tree, visit);
+        if self.is_sorted(tree) {
+            return self.scan_unsorted(tree, visit);
         }
         let mut records = Vec::new();
         self.scan_unsorted(tree, &mut |key, value| {
@@ -254,8 +271,16 @@ impl Store {
         Ok(())
     }
 
-    /// Like [`Store::scan`], but never copies the tree. The records of an encrypted store come in no useful order.
+    /// Like [`Store::scan`], but never copies the tree. The order is useful only if the tree is sorted.
     pub fn scan_unsorted(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
+        if tree == Tree::Cells && self.scan_runs(&mut *visit)?.is_break() {
+            return Ok(());
+        }
+        self.scan_loose(tree, visit)
+    }
+
+    /// Visits the rows that have a record of their own.
+    fn scan_loose(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
         let Some(cipher) = &self.cipher else { return self.scan_stored(tree, visit) };
         let mut is_authentic = true;
         self.scan_stored(tree, &mut |key, value| {
@@ -264,14 +289,20 @@ impl Store {
             record.map_or(ControlFlow::Break(()), |(key, value)| visit(&key, &value))
         })?;
         if !is_authentic {
-            return Err(StoreError::Damaged { what: format!("a record of {} cannot be decrypted", tree.name()) });
+            return Err(undecryptable(tree));
         }
         Ok(())
     }
 
-    /// True if the records are encrypted.
-    pub fn is_encrypted(&self) -> bool {
-        self.cipher.is_some()
+    /// False if a cipher hides the keys of this tree, or if only some of its rows are in runs.
+    pub fn is_sorted(&self, tree: Tree) -> bool {
+        let has_runs = tree == Tree::Cells && self.has_records(Tree::Runs);
+        !self.has_records(tree) || self.cipher.is_none() && !has_runs
+    }
+
+    /// Also true if the checksum of the tree is damaged.
+    fn has_records(&self, tree: Tree) -> bool {
+        self.tree_checksums.get(&tree).is_some_and(|checksum| checksum.is_none_or(|checksum| checksum.count > 0))
     }
 
     /// Like [`Store::scan`], but does not decrypt the records.
@@ -302,9 +333,12 @@ impl Store {
         self.scan_sealed(tree, order, &mut |key, sealed| visit(key, unseal(tree, key, sealed)))
     }
 
-    /// Refuses keys that are out of order, because a damaged page can make a scan loop forever.
     fn scan_sealed(&self, tree: Tree, order: Order, visit: Visit<'_>) -> Result<(), StoreError> {
-        let (from, to) = (&*flat_key(tree, b""), &*end_of(tree));
+        self.scan_between(&flat_key(tree, b""), &end_of(tree), order, visit)
+    }
+
+    /// Refuses keys that are out of order, because a damaged page can make a scan loop forever.
+    fn scan_between(&self, from: &[u8], to: &[u8], order: Order, visit: Visit<'_>) -> Result<(), StoreError> {
         let mut last: Option<Vec<u8>> = None;
         let mut astray = false;
         self.guard(|backend| {
@@ -423,7 +457,7 @@ fn open_backend(opener: &Opener) -> Result<(Box<dyn Backend>, TreeChecksums, u64
     catch(|| {
         let backend = opener()?;
         let mut tree_checksums = TreeChecksums::new();
-        for tree in Tree::ALL {
+        for tree in stored_trees() {
             // A tree that was never written has no checksum, and should have no records.
             let Some(bytes) = backend.read(&tree_checksum_key(tree))? else { continue };
             tree_checksums.insert(tree, TreeChecksum::from_bytes(tree, &bytes));
@@ -452,6 +486,10 @@ fn catch<T>(ask: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError
 fn wrong_checksum(tree: Tree, key: &[u8]) -> StoreError {
     let key: String = key.iter().take(32).flat_map(|byte| byte.escape_ascii()).map(char::from).collect();
     StoreError::Damaged { what: format!("record `{key}` of {} has a wrong checksum", tree.name()) }
+}
+
+fn undecryptable(tree: Tree) -> StoreError {
+    StoreError::Damaged { what: format!("a record of {} cannot be decrypted", tree.name()) }
 }
 
 fn closed() -> StoreError {

@@ -11,8 +11,8 @@ use folkmoot_core::engine::rows::persist::{StoreWrite, Tree, WriteBatch};
 use super::checked::{Backend, FlatWrites, Order};
 use super::contract::Visit;
 use super::encryption::rows;
-use super::open::{backend, store_dir};
-use super::record::flat_key;
+use super::open::{backend, raise_format, store_dir};
+use super::record::{end_of, flat_key};
 use super::{Changed, Cipher, KEY_BYTES_MAX, Store, StoreError, StoreKind, open};
 
 /// A disk that outlives the stores opened on it.
@@ -29,6 +29,25 @@ impl Disk {
 
     fn open(&self) -> Store {
         open(self.dir.path(), self.kind, self.cipher.as_ref()).unwrap()
+    }
+
+    /// Creates a store with the format of version 0.3.
+    fn create_old(&self) -> Store {
+        drop(self.open());
+        let path = store_dir(self.dir.path()).join("FORMAT");
+        std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replacen(" 8 ", " 7 ", 1)).unwrap();
+        self.open()
+    }
+
+    /// The keys of the backend that belong to a tree.
+    fn raw_keys(&self, tree: Tree) -> Vec<Vec<u8>> {
+        let mut keys = Vec::new();
+        let mut visit = |key: &[u8], _: &[u8]| {
+            keys.push(key.to_vec());
+            ControlFlow::Continue(())
+        };
+        self.raw().scan(&flat_key(tree, b""), &end_of(tree), Order::Up, &mut visit).unwrap();
+        keys
     }
 
     /// The backend, without the checks of [`Store`].
@@ -178,6 +197,7 @@ fn a_store_agrees_with_a_map(disk: &Disk) {
             }
         }
         store.apply(&batch).unwrap();
+        store.compact(0).unwrap();
         if step % 50 == 49 {
             drop(store);
             store = disk.open();
@@ -226,19 +246,19 @@ fn a_mostly_empty_store_shrinks_and_keeps_its_records(disk: &Disk) {
 
 fn a_flipped_bit_in_a_record_is_damage(disk: &Disk) {
     let mut store = disk.open();
-    write(&mut store, |batch| ["a", "b", "c"].into_iter().for_each(|key| batch.put(Tree::Cells, key, vec![1; 20_000])));
+    write(&mut store, |batch| ["a", "b", "c"].into_iter().for_each(|key| batch.put(Tree::Audit, key, vec![1; 20_000])));
     drop(store);
-    disk.flip(Tree::Cells, b"b");
+    disk.flip(Tree::Audit, b"b");
     let store = disk.open();
     if disk.cipher.is_some() {
-        let error = get(&store, Tree::Cells, b"a").unwrap_err();
+        let error = get(&store, Tree::Audit, b"a").unwrap_err();
         return assert!(matches!(&error, StoreError::Damaged { what } if what.contains("wrong checksum")), "{error}");
     }
-    assert!(get(&store, Tree::Cells, b"a").is_ok_and(|value| value.is_some()));
-    let error = get(&store, Tree::Cells, b"b").unwrap_err();
-    assert!(matches!(&error, StoreError::Damaged { what } if what.contains("`b` of cells")), "{error}");
+    assert!(get(&store, Tree::Audit, b"a").is_ok_and(|value| value.is_some()));
+    let error = get(&store, Tree::Audit, b"b").unwrap_err();
+    assert!(matches!(&error, StoreError::Damaged { what } if what.contains("`b` of audit")), "{error}");
     let mut seen = Vec::new();
-    let result = store.scan(Tree::Cells, &mut |key, _| {
+    let result = store.scan(Tree::Audit, &mut |key, _| {
         seen.push(key.to_vec());
         ControlFlow::Continue(())
     });
@@ -248,25 +268,80 @@ fn a_flipped_bit_in_a_record_is_damage(disk: &Disk) {
 
 fn a_record_that_is_missing_is_damage(disk: &Disk) {
     let mut store = disk.open();
-    [Tree::Cells, Tree::Meta].into_iter().for_each(|tree| put(&mut store, tree, &["a", "b", "c"]));
+    [Tree::Audit, Tree::Meta].into_iter().for_each(|tree| put(&mut store, tree, &["a", "b", "c"]));
     drop(store);
-    disk.raw().write(&[(disk.flat_key(Tree::Cells, b"b"), None)].into()).unwrap();
+    disk.raw().write(&[(disk.flat_key(Tree::Audit, b"b"), None)].into()).unwrap();
     let store = disk.open();
     assert_eq!(all(&store, Tree::Meta).len(), 3);
-    let result = store.scan(Tree::Cells, &mut |_, _| ControlFlow::Continue(()));
+    let result = store.scan(Tree::Audit, &mut |_, _| ControlFlow::Continue(()));
     assert!(matches!(&result, Err(StoreError::Damaged { what }) if what.contains("2 records")), "{result:?}");
+}
+
+fn a_changed_or_missing_record_of_a_run_is_damage(disk: &Disk) {
+    write(&mut disk.open(), |batch| (0..2u8).for_each(|key| batch.put(Tree::Cells, [key], vec![1; 5_000])));
+    let keys = disk.raw_keys(Tree::Runs);
+    assert_eq!(keys.len(), 3, "the catalog and two packs");
+    for key in keys {
+        let good = disk.raw().read(&key).unwrap().unwrap();
+        let mut flipped = good.clone();
+        flipped[20] ^= 1;
+        for (value, is_good) in [(Some(flipped), false), (None, false), (Some(good), true)] {
+            disk.raw().write(&[(key.clone(), value)].into()).unwrap();
+            let result = disk.open().scan(Tree::Cells, &mut |_, _| ControlFlow::Continue(()));
+            assert!(if is_good { result.is_ok() } else { matches!(result, Err(StoreError::Damaged { .. })) });
+        }
+    }
+}
+
+/// The store is opened again after each step, and gets writes between the steps.
+fn an_old_store_keeps_its_layout_until_its_format_is_raised_and_then_converts(disk: &Disk) {
+    let (mut store, mut model) = (disk.create_old(), BTreeMap::new());
+    let mut change = |store: &mut Store, puts: std::ops::Range<u8>, removed: u8| {
+        let mut batch = WriteBatch::default();
+        puts.for_each(|key| batch.put(Tree::Cells, [key], vec![removed; 12_000]));
+        batch.remove(Tree::Cells, [removed]);
+        store.apply(&batch).unwrap();
+        batch.writes.iter().for_each(|write| write.apply_to(&mut model));
+        let expected: Records = model.iter().map(|((_, key), value)| (key.clone(), value.clone())).collect();
+        assert!(all(store, Tree::Cells) == expected);
+    };
+    change(&mut store, 0..120, 0);
+    assert!(!store.convert().unwrap());
+    drop(store);
+    assert_eq!((disk.raw_keys(Tree::Cells).len(), disk.raw_keys(Tree::Runs).len()), (119, 0));
+
+    let (mut store, mut steps) = (disk.open(), 0);
+    raise_format(disk.dir.path()).unwrap();
+    while store.convert().unwrap() {
+        steps += 1;
+        drop(store);
+        store = disk.open();
+        change(&mut store, 100 + steps..102 + steps, 110 + steps);
+        change(&mut store, steps..steps + 2, 10 + steps);
+    }
+    assert!(steps > 1 && store.is_sorted(Tree::Cells));
+    drop(store);
+    assert!(disk.raw_keys(Tree::Cells).is_empty());
+}
+
+/// A wrong estimate must not make the store rewrite its rows for ever.
+fn a_compaction_ends_even_if_the_estimate_is_too_low(disk: &Disk) {
+    let mut store = disk.open();
+    write(&mut store, |batch| (0..15u8).for_each(|key| batch.put(Tree::Cells, [key], vec![key; 100_000])));
+    let steps = (0..20).take_while(|_| store.compact(0).unwrap()).count();
+    assert!((1..20).contains(&steps) && all(&store, Tree::Cells).len() == 15, "{steps} steps");
 }
 
 #[test]
 fn an_encrypted_record_under_another_key_is_damage_even_with_a_correct_checksum() {
     let disk = Disk::new(StoreKind::Redb, true);
-    put(&mut disk.open(), Tree::Cells, &["a"]);
-    let stored = disk.raw().read(&disk.flat_key(Tree::Cells, b"a")).unwrap().unwrap();
+    put(&mut disk.open(), Tree::Audit, &["a"]);
+    let stored = disk.raw().read(&disk.flat_key(Tree::Audit, b"a")).unwrap().unwrap();
     // A store without a key keeps the tree checksum correct, as an attacker would.
     let mut forger = super::open::open_files(&store_dir(disk.dir.path()), disk.kind, None).unwrap();
-    write(&mut forger, |batch| batch.put(Tree::Cells, "b", &stored[8..]));
+    write(&mut forger, |batch| batch.put(Tree::Audit, "b", &stored[8..]));
     drop(forger);
-    let error = get(&disk.open(), Tree::Cells, b"a").unwrap_err();
+    let error = get(&disk.open(), Tree::Audit, b"a").unwrap_err();
     assert!(matches!(&error, StoreError::Damaged { what } if what.contains("cannot be decrypted")), "{error}");
 }
 
@@ -352,6 +427,9 @@ conformance! {
     many_keys_come_back_in_order
     a_flipped_bit_in_a_record_is_damage
     a_record_that_is_missing_is_damage
+    a_changed_or_missing_record_of_a_run_is_damage
+    an_old_store_keeps_its_layout_until_its_format_is_raised_and_then_converts
+    a_compaction_ends_even_if_the_estimate_is_too_low
     reads_and_writes_work_after_a_failed_write
     a_mostly_empty_store_shrinks_and_keeps_its_records
 }

@@ -39,7 +39,7 @@ fn kill_often(kind: StoreKind) {
 }
 
 /// Lets a child write until it has acknowledged some batches, then kills it. Returns the number of the last
-/// acknowledged batch.
+/// acknowledged batch. The child compacts the store between its batches.
 fn run_and_kill(dir: &Path, kind: StoreKind, batches: usize, delay_us: u64) -> Option<u64> {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "store::crash_tests::writes_until_killed", "--ignored", "--nocapture"])
@@ -77,6 +77,7 @@ fn writes_until_killed() {
         store.apply(&batch(n)).unwrap();
         writeln!(out, "\ndurable {n}").unwrap();
         out.flush().unwrap();
+        store.compact(0).unwrap();
     }
 }
 

@@ -21,6 +21,8 @@ use super::encryption::{Cipher, Encryptor, chunks};
 const FREE_BYTES_MIN: u64 = 4 * RESERVE_BYTES;
 /// A smaller file needs only the store's reserve. The retention writes such a file before it frees space.
 const SMALL_FILE_BYTES: usize = 64 << 10;
+/// A file is synced in parts of this size. One large sync would hold up the syncs of the log.
+const SYNC_BYTES: usize = 1 << 20;
 /// The number of damaged files that stay for an inspection. The retention does not delete them.
 const DAMAGED_FILES_MAX: usize = 8;
 
@@ -171,7 +173,12 @@ impl Files for HistoryDir {
         let reserve = if bytes.len() < SMALL_FILE_BYTES { RESERVE_BYTES } else { FREE_BYTES_MIN };
         check_free(&self.dir, reserve + bytes.len() as u64).map_err(|error| ArchiveError::Disk(error.cause()))?;
         let finish = || {
-            to.file.write_all(&to.encryptor.finish(bytes.to_vec()))?;
+            for (index, part) in to.encryptor.finish(bytes.to_vec()).chunks(SYNC_BYTES).enumerate() {
+                if index > 0 {
+                    to.file.sync_data()?;
+                }
+                to.file.write_all(part)?;
+            }
             to.file.sync_all()?;
             fs::rename(self.temporary(name), self.path(name))?;
             durable::sync_dir(&self.dir)

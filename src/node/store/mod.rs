@@ -7,6 +7,7 @@
 //! ```text
 //! contract       the guarantees and errors of a store
 //! checked        the code that all backends share: trees, checksums, panics, the space reserve
+//! runs           the layout of the documents' pages: sorted runs, and their compaction
 //! sled, redb     the backends: one flat ordered map each
 //! log            the write-ahead log, which takes each commit before the store does
 //! redo           the file that makes a large flush atomic
@@ -37,6 +38,7 @@ mod quarantine;
 mod record;
 mod redb;
 mod redo;
+mod runs;
 mod sled;
 mod tree_checksum;
 mod watermark;
@@ -61,3 +63,4 @@ pub use log::{Log, LogDir};
 pub(crate) use open::raise_format;
 pub use open::{OpenError, StoreFormat, StoreKind, disk_id, format_of, open, read_format};
 pub use quarantine::{Salvaged, mark, open_copy, quarantine, quarantined, salvage, set_history_aside};
+pub(crate) use runs::STEP_BYTES;

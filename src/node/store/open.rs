@@ -80,6 +80,11 @@ pub(crate) fn raise_format(data_dir: &Path) -> Result<(), OpenError> {
     write_format(&store_dir(data_dir), VERSION, found.kind, found.key).map_err(|cause| OpenError::Io { cause })
 }
 
+/// True if older programs refuse the store in `dir`, even after a power cut. They would not find the rows in its runs.
+pub(super) fn allows_runs(dir: &Path) -> bool {
+    matches!(read_format(dir), Ok(Some(found)) if found.version > VERSION_BEFORE_GATE) && durable::sync_dir(dir).is_ok()
+}
+
 fn write_format(dir: &Path, version: u32, kind: StoreKind, key: Option<String>) -> io::Result<()> {
     let line = match key {
         Some(key) => format!("{MAGIC} {version} {kind} key-{key}\n"),
@@ -129,7 +134,7 @@ pub enum StoreKind {
     /// sled, the default.
     #[default]
     Sled,
-    /// redb, which opens large stores faster.
+    /// redb.
     Redb,
     /// No store. All data is lost when the process ends.
     Memory,

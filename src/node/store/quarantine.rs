@@ -77,7 +77,8 @@ pub struct Salvaged {
 
 /// Visits the intact records of one tree of a quarantined store. Works on a temporary copy of the store. The records
 /// come in the order of their keys. If a part in the middle cannot be read, the records after it follow in reverse
-/// order. The records of an encrypted store come in no useful order.
+/// order. The records of an encrypted store come in no useful order. Runs are left out, because an intact record of a
+/// run can have rows that a damaged one has replaced.
 pub fn salvage(
     quarantined: &Path,
     kind: StoreKind,

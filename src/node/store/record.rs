@@ -38,8 +38,13 @@ pub(super) fn tree_checksum_key(tree: Tree) -> Vec<u8> {
     vec![0, tag(tree)]
 }
 
+/// The trees that can have records.
+pub(super) fn stored_trees() -> impl Iterator<Item = Tree> {
+    Tree::ALL.into_iter().chain([Tree::Runs])
+}
+
 pub(super) fn tree_of(flat: &[u8]) -> Option<Tree> {
-    Tree::from_tag(*flat.first()?)
+    stored_trees().find(|tree| flat.first() == Some(&tag(*tree)))
 }
 
 /// Reads the checksum at the start of a stored value. Does not verify the checksum.

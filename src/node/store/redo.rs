@@ -27,7 +27,7 @@ const NAME: &str = "REDO";
 const UNFINISHED: &str = "REDO.tmp";
 const HEADER_BYTES: usize = 32;
 /// The file is synced in parts of this size. One large sync would hold up the syncs of the log.
-const SYNC_BYTES: usize = 4 << 20;
+const SYNC_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RedoHeader {

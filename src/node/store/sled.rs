@@ -43,7 +43,7 @@ const HEAD_LEN: usize = 4;
 /// This bit is set in the first byte of a key if the record is a part of a long value. So all parts sort after all
 /// heads.
 const PART_BIT: u8 = 0x80;
-/// The cache is small, because the store is only read at the start.
+/// The cache is small, because only a start and a compaction read much, and they read each page once.
 const CACHE_BYTES: u64 = 4 << 20;
 /// See [`Sled::count_use`]. The cache then exceeds its size by at most 16,384 times this size.
 const USE_BYTES: usize = 512;
@@ -277,7 +277,7 @@ mod tests {
                 for key in 0..6000u32 {
                     let mut long = blake3::hash(&key.to_be_bytes()).as_bytes().to_vec();
                     long.resize(KEY_BYTES_MAX, round);
-                    batch.put(Tree::Cells, long, vec![round; 10]);
+                    batch.put(Tree::Audit, long, vec![round; 10]);
                 }
             });
         }

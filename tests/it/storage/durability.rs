@@ -16,6 +16,8 @@ const CLIENTS: usize = 8;
 /// The node is killed after this many acknowledged writes, or a few more. So kills happen early and late in a group
 /// commit.
 const ACKNOWLEDGED_PER_ROUND: [usize; 5] = [1, 9, 40, 120, 250];
+/// The large writes go to this many documents in turn. So their flushes need a redo file, and cause compactions.
+const LARGE_DOCUMENTS: usize = 12;
 
 /// The writes that the clients tried, and the answers that they got.
 #[derive(Default)]
@@ -83,7 +85,7 @@ async fn killed_again_and_again(store: &str, rounds: usize) {
 pub struct Workload {
     round: usize,
     ledger: Ledger,
-    /// The number of writes to the large document.
+    /// The number of writes to the large documents.
     large: usize,
     /// This lock is held at every kill.
     kept: LockState,
@@ -151,8 +153,8 @@ impl Workload {
     pub async fn verify(&mut self, node: &Node) {
         let (http, round) = (&node.http, self.round);
         verify(http, round, &self.ledger).await;
-        if self.large > 0 {
-            assert!(http.fields("notes/large").await == large_fields(self.large), "round {round}: lost a large write");
+        for n in (1..=self.large).rev().take(LARGE_DOCUMENTS) {
+            assert!(http.fields(&large_name(n)).await == large_fields(n), "round {round}: lost a large write");
         }
         is_voter(http).await;
         assert_eq!(LockState::read(http, "kept").await, self.kept, "round {round}");
@@ -175,7 +177,11 @@ async fn is_voter(http: &Http) {
 
 async fn write_large(http: &Http, count: &mut usize) {
     *count += 1;
-    http.put("notes/large", large_fields(*count)).await.ok();
+    http.put(&large_name(*count), large_fields(*count)).await.ok();
+}
+
+fn large_name(n: usize) -> String {
+    format!("notes/large-{}", n % LARGE_DOCUMENTS)
 }
 
 /// A text of 256 KiB.

@@ -1,5 +1,5 @@
-//! Interrupts large flushes. A copy of the files is what a killed process leaves behind. A copy of the disk's image is
-//! what a power cut leaves behind: see [`super::crash`].
+//! Interrupts large flushes, conversions and compactions. A copy of the files is what a killed process leaves behind. A
+//! copy of the disk's image is what a power cut leaves behind: see [`super::crash`].
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use folkmoot_core::engine::rows::persist::{RowRef, Tree, WriteBatch};
 use folkmoot_node::store::FlushStep::{self, Applied, Synced, Written};
-use folkmoot_node::store::{Cipher, OpenError, Store, StoreError, StoreKind, open, open_copy};
+use folkmoot_node::store::{Cipher, OpenError, Store, StoreError, StoreKind, durable, open, open_copy};
 use serde_json::json;
 
 use super::crash::{Mounted, fill, run};
@@ -68,6 +68,47 @@ fn interrupt(mut store: Store, source: &Path) -> Vec<(PathBuf, u8)> {
     copies
 }
 
+/// Fills a store of version 0.3, and gives it the new format. Converts it, with a flush in between, and compacts it.
+/// Copies `source` after each step. Returns the copies, each with the generation that it must have.
+fn interrupt_upkeep(data_dir: &Path, kind: StoreKind, source: &Path) -> Vec<(PathBuf, u8)> {
+    let set_format = |version: u32| {
+        let line = format!("folkmoot-store {version} {kind}\n");
+        durable::write_file(&data_dir.join("store/FORMAT"), line.as_bytes(), 0o600).unwrap();
+    };
+    let mut copies = Vec::new();
+    let mut copy = |generation: u8| {
+        let copy = source.with_extension(format!("upkeep-{}", copies.len()));
+        run("cp", &["-a", "--sparse=always", source.to_str().unwrap(), copy.to_str().unwrap()]);
+        copies.push((copy, generation));
+    };
+    drop(open(data_dir, kind, None).unwrap());
+    set_format(7);
+    let mut store = open(data_dir, kind, None).unwrap();
+    flush(&mut store, 1, drop).unwrap();
+    set_format(8);
+    for _ in 0..2 {
+        assert!(store.convert().unwrap());
+        copy(1);
+    }
+    flush(&mut store, 2, drop).unwrap();
+    assert!(!store.convert().unwrap(), "the flush has replaced all rows");
+    let mut steps = 0;
+    while store.compact(0).unwrap() {
+        steps += 1;
+        copy(2);
+    }
+    assert!(steps > 2, "{steps} steps");
+    copies
+}
+
+/// Also checks that the store can finish its work.
+fn check_upkeep(data_dir: &Path, kind: StoreKind, expected: u8) {
+    let mut store = open(data_dir, kind, None).unwrap();
+    assert_eq!(generation(&store), expected, "{kind}");
+    while store.compact(2 << 20).unwrap() || store.convert().unwrap() {}
+    assert_eq!(generation(&store), expected, "{kind}");
+}
+
 fn redo(data_dir: &Path) -> PathBuf {
     data_dir.join("store/REDO")
 }
@@ -96,11 +137,7 @@ fn a_kill_in_each_phase_of_a_large_flush_loses_nothing() {
 fn a_power_cut_in_each_phase_of_a_large_flush_loses_nothing() {
     for kind in KINDS {
         let dir = tempfile::tempdir().unwrap();
-        let image = dir.path().join("image");
-        fs::File::create(&image).unwrap().set_len(128 << 20).unwrap();
-        run("mkfs.ext4", &["-q", "-F", "-b", "4096", image.to_str().unwrap()]);
-        let options = ["-o", "loop,commit=600,noinit_itable"];
-        let mount = |image: &Path| Mounted::new(&dir.path().join("disk"), &options, image.to_str().unwrap());
+        let image = new_image(dir.path());
         let mounted = mount(&image);
         let copies = interrupt(open(&mounted.0, kind, None).unwrap(), &image);
         drop(mounted);
@@ -109,6 +146,43 @@ fn a_power_cut_in_each_phase_of_a_large_flush_loses_nothing() {
             assert_eq!(generation(&open(&mounted.0, kind, None).unwrap()), expected, "{kind}, {copy:?}");
         }
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_kill_in_each_step_of_a_conversion_or_compaction_loses_nothing() {
+    for kind in KINDS {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
+        interrupt_upkeep(&data, kind, &data).iter().for_each(|(copy, expected)| check_upkeep(copy, kind, *expected));
+    }
+}
+
+#[test]
+#[ignore = "needs root, `mount` and `mkfs.ext4`"]
+fn a_power_cut_in_each_step_of_a_conversion_or_compaction_loses_nothing() {
+    for kind in KINDS {
+        let dir = tempfile::tempdir().unwrap();
+        let image = new_image(dir.path());
+        let mounted = mount(&image);
+        let copies = interrupt_upkeep(&mounted.0, kind, &image);
+        drop(mounted);
+        for (copy, expected) in copies {
+            let mounted = mount(&copy);
+            check_upkeep(&mounted.0, kind, expected);
+        }
+    }
+}
+
+fn new_image(dir: &Path) -> PathBuf {
+    let image = dir.join("image");
+    fs::File::create(&image).unwrap().set_len(128 << 20).unwrap();
+    run("mkfs.ext4", &["-q", "-F", "-b", "4096", image.to_str().unwrap()]);
+    image
+}
+
+fn mount(image: &Path) -> Mounted {
+    Mounted::new(&image.with_file_name("disk"), &["-o", "loop,commit=600,noinit_itable"], image.to_str().unwrap())
 }
 
 #[test]

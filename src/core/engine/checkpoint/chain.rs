@@ -114,7 +114,7 @@ impl<R: BufRead> Chain<R> {
     pub fn load(mut self) -> Result<Checkpoint> {
         let mut loader = self.loader()?;
         while let Some((name, document)) = self.next_document(loader.state())? {
-            loader.state().adopt(&name, document);
+            loader.state().adopt(name.into(), document);
         }
         let loaded = loader.replay(Hooks::default()).and_then(|replay| replay.finish(0));
         let state = loaded.map_err(|error| self.damaged(&error))?.state;

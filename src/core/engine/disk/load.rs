@@ -1,6 +1,7 @@
 //! Loads the [rows](crate::engine::rows::keys) of a store at a start.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::replay::{LoadedLog, Replay, SideRows};
 use super::salvage::Loss;
@@ -60,12 +61,24 @@ pub struct Loader {
     /// These rows are decoded after the replay, because the log can change them.
     side_rows: SideRows,
     digest: Option<Vec<u8>>,
-    /// The pages of the document being read. Rows are in order, so there is one document at a time.
-    name: String,
+    pages: PageReader,
+}
+
+/// Turns the rows of `cells` into documents. It needs no other rows, so it can run on another thread than the
+/// [`Loader`].
+#[derive(Debug, Default)]
+pub struct PageReader {
+    /// The document being read. Rows are in order, so there is one document at a time.
+    name: Arc<str>,
     pages: Vec<Page>,
     /// The pages that came out of order, with the names of their documents.
     unsorted: Option<Vec<(Box<str>, Page)>>,
+    documents: Vec<(Arc<str>, Document)>,
 }
+
+/// Complete documents, in the order of their names.
+#[derive(Debug)]
+pub struct ReadDocuments(Vec<(Arc<str>, Document)>);
 
 /// The contents of a store.
 #[derive(Debug, Default)]
@@ -140,7 +153,7 @@ impl Loaded {
             Tree::Audit => _ = self.audit.insert(key, value),
             // If these rows are damaged, the node starts with a new acceptor.
             Tree::Ballots => _ = self.ballots.insert(key, value),
-            Tree::Meta | Tree::Cells | Tree::History | Tree::Checkpoints => {}
+            Tree::Meta | Tree::Cells | Tree::Runs | Tree::History | Tree::Checkpoints => {}
         }
         Ok(())
     }
@@ -161,17 +174,30 @@ impl Loaded {
 }
 
 impl Loader {
-    /// A loader that takes the rows of `cells` in any order. An encrypted store has them in no useful order.
-    pub fn unsorted() -> Self {
-        Self { unsorted: Some(Vec::new()), ..Self::default() }
-    }
-
     pub fn row(&mut self, tree: Tree, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
         let invalid = |error| LoadError::of_row(tree, key, error);
         match tree {
             Tree::Meta => self.meta(key, value).map_err(invalid)?,
-            Tree::Cells => self.page(key, value).map_err(invalid)?,
+            Tree::Cells => {
+                self.pages.row(key, value)?;
+                let documents = self.pages.take();
+                self.adopt(documents)?;
+            }
             _ => _ = self.side_rows.insert((tree, key.to_vec()), value.to_vec()),
+        }
+        Ok(())
+    }
+
+    /// Takes documents in the place of the rows of `cells`. All of them must come from one reader, in its order.
+    pub fn adopt(&mut self, documents: ReadDocuments) -> Result<(), LoadError> {
+        let state = &mut self.loaded.state;
+        for (name, document) in documents.0 {
+            let known = |dot: Dot| state.clock().covers(dot) && dot.slot().index() < state.replica_table().len();
+            if !document.cells().flat_map(|cell| cell.entries()).all(|entry| known(entry.dot)) {
+                let error = DecodeError::Bounds("a dot beyond the clock");
+                return Err(LoadError::of_row(Tree::Cells, name.as_bytes(), error));
+            }
+            state.adopt(name, document);
         }
         Ok(())
     }
@@ -188,7 +214,8 @@ impl Loader {
 
     /// Checks that no row is missing, and continues with the log.
     pub fn replay(mut self, hooks: Hooks) -> Result<Replay, LoadError> {
-        self.end_pages().map_err(|error| LoadError::Inconsistent(error.to_string()))?;
+        let last = std::mem::take(&mut self.pages).finish()?;
+        self.adopt(last)?;
         let state = &mut self.loaded.state;
         state.finish_load();
         match &self.digest {
@@ -213,6 +240,32 @@ impl Loader {
         }
         reader.finish()
     }
+}
+
+impl PageReader {
+    /// A reader that takes the rows in any order. It has no document before the end.
+    pub fn unsorted() -> Self {
+        Self { unsorted: Some(Vec::new()), ..Self::default() }
+    }
+
+    pub fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
+        self.page(key, value).map_err(|error| LoadError::of_row(Tree::Cells, key, error))
+    }
+
+    /// The number of documents that [`PageReader::take`] would return.
+    pub fn complete(&self) -> usize {
+        self.documents.len()
+    }
+
+    pub fn take(&mut self) -> ReadDocuments {
+        ReadDocuments(std::mem::take(&mut self.documents))
+    }
+
+    /// Returns the remaining documents.
+    pub fn finish(mut self) -> Result<ReadDocuments, LoadError> {
+        self.end_pages().map_err(|error| LoadError::Inconsistent(error.to_string()))?;
+        Ok(self.take())
+    }
 
     fn page(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
         let (name, id) = key.split_last_chunk::<4>().ok_or(DecodeError::Truncated)?;
@@ -220,21 +273,19 @@ impl Loader {
         let name = std::str::from_utf8(name).map_err(|_| DecodeError::Utf8)?;
         let page = Page::from_bytes(u32::from_be_bytes(*id), value);
         let page = page.map_err(|_| DecodeError::Bounds("a page"))?;
-        let state = &self.loaded.state;
-        let known = |dot: Dot| state.clock().covers(dot) && dot.slot().index() < state.replica_table().len();
-        if !page.cells().flat_map(|cell| cell.entries()).all(|entry| known(entry.dot)) {
-            return Err(DecodeError::Bounds("a dot beyond the clock"));
-        }
         let Some(unsorted) = &mut self.unsorted else { return self.next_page(name, page) };
         unsorted.push((name.into(), page));
         Ok(())
     }
 
     fn next_page(&mut self, name: &str, page: Page) -> Result<(), DecodeError> {
-        if name != self.name {
+        if self.pages.is_empty() || *name != *self.name {
             check_name(name)?;
+            if *name <= *self.name {
+                return Err(DecodeError::Bounds("the order of the documents"));
+            }
             self.end_document()?;
-            name.clone_into(&mut self.name);
+            self.name = name.into();
         }
         self.pages.push(page);
         Ok(())
@@ -251,7 +302,7 @@ impl Loader {
         let pages = std::mem::take(&mut self.pages);
         if !pages.is_empty() {
             let document = Document::from_pages(pages).ok_or(DecodeError::Bounds("a document's pages"))?;
-            self.loaded.state.adopt(&self.name, document);
+            self.documents.push((self.name.clone(), document));
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! The writes that a replica asks its disk for. These types do not depend on the kind of disk.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -28,6 +29,8 @@ pub struct Flush {
     pub record: Vec<u8>,
     /// After the flush, delete the log files whose names are below this number.
     pub keep_from: u64,
+    /// The memory of the state that the store has after this flush. It is a high estimate of the size of all pages.
+    pub state_bytes: usize,
 }
 
 impl Flush {
@@ -37,11 +40,9 @@ impl Flush {
         rows
     }
 
-    /// The same rows as [`Flush::rows`], without a copy. The pages come last, in the order of their keys.
+    /// The same rows as [`Flush::rows`], without a copy.
     pub fn borrowed_rows(&self) -> Vec<RowRef<'_>> {
-        let mut pages: Vec<_> = self.pages.iter().collect();
-        pages.sort_unstable_by(|a, b| (&a.0, a.1.id).cmp(&(&b.0, b.1.id)));
-        self.rows.writes.iter().map(RowRef::Write).chain(pages.into_iter().map(RowRef::Page)).collect()
+        self.rows.writes.iter().map(RowRef::Write).chain(self.pages.iter().map(RowRef::Page)).collect()
     }
 }
 
@@ -68,6 +69,16 @@ impl<'a> RowRef<'a> {
         }
     }
 
+    /// Compares the trees, and then the keys.
+    pub fn cmp_place(self, other: Self) -> Ordering {
+        match (self, other) {
+            (Self::Write(a), Self::Write(b)) => (a.tree, &a.key).cmp(&(b.tree, &b.key)),
+            // No name contains a zero byte, so this is the order of the keys.
+            (Self::Page(a), Self::Page(b)) => (&a.0, a.1.id).cmp(&(&b.0, b.1.id)),
+            _ => self.tree().cmp(&other.tree()).then_with(|| self.key().cmp(&other.key())),
+        }
+    }
+
     /// `None` removes the key.
     pub fn value(self) -> Option<&'a [u8]> {
         match self {
@@ -91,6 +102,8 @@ impl<'a> RowRef<'a> {
 pub enum Tree {
     /// The live state: pages of packed cells.
     Cells = 1,
+    /// The records in which a store keeps many rows of `Cells` together. The engine never sees them.
+    Runs = 2,
     /// The clock, the digests, the replica table, the cluster id and the position in the log.
     Meta = 3,
     /// The ledger of overruled values.
@@ -104,6 +117,7 @@ pub enum Tree {
 }
 
 impl Tree {
+    /// The trees that the engine can write.
     pub const ALL: [Tree; 7] =
         [Tree::Cells, Tree::Meta, Tree::History, Tree::Audit, Tree::Checkpoints, Tree::Ballots, Tree::Quarantine];
     /// The trees to read at a start, in this order.
@@ -117,6 +131,7 @@ impl Tree {
     pub fn name(self) -> &'static str {
         match self {
             Tree::Cells => "cells",
+            Tree::Runs => "runs",
             Tree::Meta => "meta",
             Tree::History => "history",
             Tree::Audit => "audit",

@@ -306,10 +306,12 @@ impl State {
         &self.stored[at as usize]
     }
 
-    /// Takes a document from the store, and derives all other data from its cells. Call [`State::finish_join`] at the
-    /// end.
-    pub(super) fn adopt(&mut self, name: &str, document: Document) {
-        let at = self.find_or_create(name);
+    /// Takes a document from the store, and derives all other data from its cells. The name must be new. No search
+    /// finds the document before [`State::finish_load`], which lists all names at once.
+    pub(super) fn adopt(&mut self, name: Arc<str>, document: Document) {
+        let (at, hash) = (self.stored.grow(), fingerprint::document_hash(&name));
+        self.content_bytes += name.len();
+        self.stored[at as usize] = Stored { name, hash, ..Stored::default() };
         let empty = Document::default();
         let mut has_hidden = false;
         for cell in document.cells() {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::State;
+use super::table::Names;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, Slot};
 use crate::document::codec::{DecodeError, Reader, Writer};
 use crate::engine::rows::keys::{page_key, replica_key};
@@ -60,6 +61,7 @@ impl DirtyRows {
 impl State {
     /// Takes all rows that changed since the last call. Together they are a consistent image of the current state.
     pub(in crate::engine) fn take_rows(&mut self, flush: &mut Flush) {
+        flush.state_bytes = self.bytes();
         let rows = &mut flush.rows;
         self.dirty.distinct_pages = 0;
         for key in std::mem::take(&mut self.dirty.gone) {
@@ -123,6 +125,9 @@ impl State {
 
     /// Call this when the state has all rows of its store.
     pub(in crate::engine) fn finish_load(&mut self) {
+        self.by_name = Names::of(&self.stored);
+        let listed = self.stored.iter().zip(0..).filter(|(stored, _)| !stored.is_deleted);
+        self.ordered = listed.map(|(stored, at)| (stored.name.clone(), at)).collect();
         self.finish_join();
         self.note_clock();
         self.dirty.written = self.replica_mark();

@@ -101,6 +101,18 @@ impl Default for Names {
 }
 
 impl Names {
+    /// Lists a table without free places. Unlike one insertion after the other, this never splits a segment.
+    pub fn of(table: &Table) -> Self {
+        let segments = vec![HashTable::new(); table.len().div_ceil(SEGMENT_NAMES).max(1)];
+        let mut names = Self { segments, len: table.len() };
+        // A segment that grows reads the hash of each of its documents again.
+        let mut counts = vec![0; names.segments.len()];
+        table.iter().for_each(|stored| counts[names.segment_of(stored.hash)] += 1);
+        names.segments = counts.into_iter().map(HashTable::with_capacity).collect();
+        (0..table.len() as u32).for_each(|at| names.put(at, table));
+        names
+    }
+
     pub fn len(&self) -> usize {
         self.len
     }
@@ -144,5 +156,31 @@ impl Names {
         let all = self.segments.len().next_power_of_two();
         let segment = (hash >> 32) as usize & (all - 1);
         if segment < self.segments.len() { segment } else { segment - all / 2 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::fingerprint::document_hash;
+
+    #[test]
+    fn names_that_were_listed_at_once_are_found_after_later_splits() {
+        let add = |table: &mut Table| {
+            let (name, at) = (format!("notes/{}", table.len()), table.grow());
+            table[at as usize] = Stored { hash: document_hash(&name), name: name.into(), ..Stored::default() };
+            at
+        };
+        for loaded in [0, 1, SEGMENT_NAMES, 2 * SEGMENT_NAMES + 1, 5 * SEGMENT_NAMES] {
+            let mut table = Table::default();
+            (0..loaded).for_each(|_| _ = add(&mut table));
+            let mut names = Names::of(&table);
+            for _ in 0..3 * SEGMENT_NAMES {
+                let at = add(&mut table);
+                names.insert(at, &table);
+            }
+            assert_eq!(names.len(), table.len());
+            assert!(table.iter().zip(0..).all(|(it, at)| names.find(it.hash, &it.name, &table) == Some(at)));
+        }
     }
 }

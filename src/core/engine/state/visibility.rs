@@ -73,7 +73,9 @@ impl State {
         }
         stored.visible = visible;
         let collection = collection_of(&stored.name);
-        let count = self.visible.entry(collection.into()).or_default();
-        *count = if visible { *count + 1 } else { count.saturating_sub(1) };
+        match self.visible.get_mut(collection) {
+            Some(count) => *count = if visible { *count + 1 } else { count.saturating_sub(1) },
+            None => _ = self.visible.insert(collection.into(), usize::from(visible)),
+        }
     }
 }

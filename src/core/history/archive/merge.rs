@@ -6,6 +6,7 @@ use std::sync::Arc;
 pub use folkmoot_base::selection::Selection;
 
 use super::files::Result;
+use super::pace::Pace;
 use super::ranges::{Ranges, Span};
 use super::segment::{Kind, PastOp, Segment, SegmentWriter, Summary};
 use crate::clock::{Clock, ReplicaTable, Slot};
@@ -113,7 +114,16 @@ fn replicas_of(segments: &[Arc<Segment>]) -> ReplicaTable {
 }
 
 /// Builds one segment from the selected documents of several. It gets only the ops that `summary` covers.
-pub fn rewrite(segments: &[Arc<Segment>], selection: &Selection, mut summary: Summary) -> Result<Vec<u8>> {
+pub fn rewrite(segments: &[Arc<Segment>], selection: &Selection, summary: Summary) -> Result<Vec<u8>> {
+    rewrite_at(&mut Pace::default(), segments, selection, summary)
+}
+
+fn rewrite_at(
+    pace: &mut Pace<'_>,
+    segments: &[Arc<Segment>],
+    selection: &Selection,
+    mut summary: Summary,
+) -> Result<Vec<u8>> {
     segments.iter().for_each(|segment| summary.omitted.extend(&segment.summary.omitted));
     let takes_all = segments.iter().all(|segment| summary.covered.covers(&segment.summary.covered));
     let table = replicas_of(segments);
@@ -121,13 +131,14 @@ pub fn rewrite(segments: &[Arc<Segment>], selection: &Selection, mut summary: Su
     while let Some((document, mut ops)) = merge.next_document()? {
         ops.retain(|op| takes_all || is_in(&summary.covered, op, &table));
         writer.push(document, &ops);
+        pace.count(ops.iter().map(PastOp::bytes).sum());
     }
     Ok(writer.finish(&summary))
 }
 
 /// Builds one segment with all ops of several.
-pub fn combine(segments: &[Arc<Segment>]) -> Result<Vec<u8>> {
-    rewrite(segments, &Selection::default(), Summary::of_ops(covered_by(segments)))
+pub(super) fn combine(segments: &[Arc<Segment>], pace: &mut Pace<'_>) -> Result<Vec<u8>> {
+    rewrite_at(pace, segments, &Selection::default(), Summary::of_ops(covered_by(segments)))
 }
 
 pub fn covered_by(segments: &[Arc<Segment>]) -> Ranges {

@@ -16,6 +16,7 @@
 //! | [`view`], [`base`] | reading the past; making a base |
 //! | [`timeline`] | reading all versions of a busy document |
 //! | [`upkeep`] | when to merge, make a base, or delete |
+//! | [`pace`] | pauses in long work |
 //! | [`exchange`] | fetching missing ops from peers |
 
 mod base;
@@ -23,6 +24,7 @@ mod coverage;
 mod exchange;
 mod files;
 mod merge;
+mod pace;
 mod ranges;
 mod segment;
 mod store;

@@ -89,6 +89,11 @@ pub struct PastOp<'a> {
 }
 
 impl<'a> PastOp<'a> {
+    /// About the size in a block.
+    pub fn bytes(&self) -> usize {
+        16 + self.key.len() + self.entry.value.map_or(0, <[u8]>::len)
+    }
+
     /// `slots` has the reader's slot for each replica of the segment.
     pub fn read(r: &mut Reader<'a>, slots: &[Slot]) -> std::result::Result<Self, DecodeError> {
         let dot = |r: &mut Reader<'_>| match (slots.get(r.varint()? as usize), r.varint()?) {

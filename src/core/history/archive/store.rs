@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use super::coverage::BaseClocks;
 use super::files::{ArchiveError, Draft, Files, Result, locked};
 use super::merge::{combine, sort};
+use super::pace::Pace;
 use super::ranges::{Ranges, Span};
 use super::segment::{Kind, Omitted, PastOp, Segment, SegmentWriter, Source, Summary};
 use super::view::{Live, View};
@@ -26,6 +27,9 @@ const UNSAVED_BYTES_MAX: usize = 192 << 20;
 const RECENT_BYTES_MAX: usize = 8 << 20;
 /// Each read can add an unsaved segment. At this count, the unsaved segments are merged into one.
 const UNSAVED_SEGMENTS_MAX: usize = 32;
+/// For the [`Pace`], decoding an op and comparing two names count as this many bytes.
+const DECODING_BYTES: usize = 32;
+const COMPARISON_BYTES: usize = 4;
 
 /// The threads of a node share one archive. A commit never waits for a read or for a file.
 #[derive(Debug, Default)]
@@ -123,7 +127,7 @@ impl Archive {
     /// A view of all ops that were added so far.
     pub fn view(&self, live: Live) -> Result<View> {
         let mut segments = locked(&self.segments);
-        self.index_waiting(&mut segments, &live.omitted)?;
+        self.index_waiting(&mut segments, &live.omitted, &mut Pace::default())?;
         Ok(View::new(live, &segments, &Ranges::default(), &mut locked(&self.base_clocks)))
     }
 
@@ -135,16 +139,18 @@ impl Archive {
         View::new(live, &segments, &waiting.into(), &mut locked(&self.base_clocks))
     }
 
-    /// Writes all unsaved ops to a file. After an error, they stay in memory for the next attempt.
-    pub fn save(&self, omitted: &Omitted) -> Result<()> {
+    /// Writes all unsaved ops to a file. After an error, they stay in memory for the next attempt. Calls `pause`
+    /// after each small portion of the work. Commits go on meanwhile, but reads of the past wait.
+    pub fn save(&self, omitted: &Omitted, pause: &dyn Fn()) -> Result<()> {
         if !self.keeps_history() {
             return Ok(());
         }
-        let unsaved = self.index_waiting(&mut locked(&self.segments), omitted)?;
+        let mut pace = Pace::new(pause);
+        let unsaved = self.index_waiting(&mut locked(&self.segments), omitted, &mut pace)?;
         match &unsaved[..] {
             [] => Ok(()),
             [only] => self.replace(&unsaved, &only.source.read(0, only.source.bytes())?),
-            _ => self.replace(&unsaved, &combine(&unsaved)?),
+            _ => self.replace(&unsaved, &combine(&unsaved, &mut pace)?),
         }
     }
 
@@ -174,7 +180,12 @@ impl Archive {
     }
 
     /// Turns the waiting batches into a segment in memory. Returns all unsaved segments.
-    fn index_waiting(&self, segments: &mut Vec<Arc<Segment>>, omitted: &Omitted) -> Result<Vec<Arc<Segment>>> {
+    fn index_waiting(
+        &self,
+        segments: &mut Vec<Arc<Segment>>,
+        omitted: &Omitted,
+        pace: &mut Pace<'_>,
+    ) -> Result<Vec<Arc<Segment>>> {
         self.drop_retired(segments);
         let mut batches = std::mem::take(&mut *locked(&self.waiting)).batches;
         if !batches.is_empty() {
@@ -188,20 +199,20 @@ impl Archive {
         }
         let mut unsaved: Vec<_> = segments.extract_if(.., |segment| !segment.is_saved()).collect();
         if !batches.is_empty() {
-            unsaved.push(Segment::open(Source::Memory(segment_of(&batches, omitted)?))?);
+            unsaved.push(Segment::open(Source::Memory(segment_of(&batches, omitted, pace)?))?);
         }
         while unsaved.iter().map(|segment| segment.source.bytes()).sum::<usize>() > self.unsaved_bytes_max() {
             unsaved.remove(0);
         }
         if unsaved.len() >= UNSAVED_SEGMENTS_MAX {
-            unsaved = vec![Segment::open(Source::Memory(combine(&unsaved)?))?];
+            unsaved = vec![Segment::open(Source::Memory(combine(&unsaved, pace)?))?];
         }
         segments.extend(unsaved.iter().cloned());
         Ok(unsaved)
     }
 }
 
-fn segment_of(batches: &VecDeque<(Span, Vec<u8>)>, omitted: &Omitted) -> Result<Vec<u8>> {
+fn segment_of(batches: &VecDeque<(Span, Vec<u8>)>, omitted: &Omitted, pace: &mut Pace<'_>) -> Result<Vec<u8>> {
     let (table, mut spans, mut all) = (GrowingTable::default(), Vec::new(), Vec::new());
     for (span, ops) in batches {
         let (mut span, replica) = (*span, table.slot(span.replica)?);
@@ -214,11 +225,15 @@ fn segment_of(batches: &VecDeque<(Span, Vec<u8>)>, omitted: &Omitted) -> Result<
             }
             let entry = EntryRef { dot: Dot::new(replica, seq), at: op.at, value: op.value };
             all.push((op.document, PastOp { key: op.key, entry, supersedes: op.supersedes }));
+            pace.count(DECODING_BYTES);
         }
         spans.push(span);
     }
     let mut order: Vec<(&str, usize)> = all.iter().enumerate().map(|(at, (document, _))| (*document, at)).collect();
-    order.sort_by_key(|(document, _)| *document);
+    order.sort_by(|a, b| {
+        pace.count(COMPARISON_BYTES);
+        a.0.cmp(b.0)
+    });
     let table = table.0.into_inner();
     let (mut writer, mut summary) = (SegmentWriter::new(&table), Summary::of_ops(spans.into()));
     for of_document in order.chunk_by(|a, b| a.0 == b.0) {
@@ -226,6 +241,7 @@ fn segment_of(batches: &VecDeque<(Span, Vec<u8>)>, omitted: &Omitted) -> Result<
         omitted.filter(document, &mut ops, |collection, field| summary.omitted.insert(collection, field));
         sort(&mut ops);
         writer.push(document, &ops);
+        pace.count(ops.iter().map(PastOp::bytes).sum());
     }
     Ok(writer.finish(&summary))
 }

@@ -77,7 +77,7 @@ impl Host {
         let (mut ops, mut packed) = (OpWriter::new(WRITER, OwnSlots), Vec::new());
         ops.push(seq, &OpRef { document: NAME, key: &key, value, at, supersedes });
         self.archive.add_batch(*self.live.replica_table.id(WRITER), seq, seq, &ops.into_bytes());
-        self.archive.save(&self.live.omitted).unwrap();
+        self.archive.save(&self.live.omitted, &|| ()).unwrap();
         EntryRef { dot: Dot::new(WRITER, seq), at, value }.encode_into(&mut packed);
         self.document.put(&key, &packed);
         self.live.clock.set(WRITER, seq);
@@ -100,7 +100,7 @@ impl Host {
 
     fn try_tick(&mut self, ms: u64) -> Result<(), ArchiveError> {
         let (now, snapshot) = (self.now(ms), self.snapshot());
-        self.upkeep.tick(&self.archive, &now, || snapshot)
+        self.upkeep.tick(&self.archive, &now, || snapshot, &|| ())
     }
 
     fn tick(&mut self, ms: u64) {
@@ -452,4 +452,18 @@ fn a_node_without_history_gets_every_version_from_two_bases() {
     let view = asker.talk(exchange, &[peer]).unwrap();
     assert_eq!(view.bases.len(), 2);
     assert!((1..=20).all(|seq| read(&view, 10 * seq) == Some(seq)));
+}
+
+#[test]
+fn merges_pause_for_requests_only_while_they_keep_up() {
+    for (segments, is_behind) in [(8, false), (16, true)] {
+        let (mut host, pauses) = (Host::new(Retention::default(), 0), std::cell::Cell::new(0));
+        (1..=segments).for_each(|ms| host.write_value(ms, &[7; 10_000]));
+        let (now, snapshot) = (host.now(100), host.snapshot());
+        host.upkeep.tick(&host.archive, &now, || snapshot, &|| pauses.set(pauses.get() + 1)).unwrap();
+        assert!(host.upkeep.unmerged_bytes > segments as usize * 10_000);
+        assert_eq!((host.upkeep.is_behind, pauses.get() == 0), (is_behind, is_behind));
+        (101..104).for_each(|ms| host.tick(ms));
+        assert_eq!((host.upkeep.is_behind, host.upkeep.unmerged_bytes), (false, 0));
+    }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use super::base::Snapshot;
 use super::files::{ArchiveError, Result};
 use super::merge::combine;
+use super::pace::Pace;
 use super::ranges::Ranges;
 use super::segment::{Kind, Segment, SegmentWriter, Summary};
 use super::store::Archive;
@@ -107,6 +108,10 @@ pub struct Upkeep {
     pub bytes: usize,
     /// The size of the newest base at the last tick.
     pub base_bytes: u64,
+    /// The size of the segments that waited for a merge at the last tick, before compression.
+    pub unmerged_bytes: usize,
+    /// True if the last tick has left a full group of segments. Then the next tick should follow soon.
+    pub is_behind: bool,
     /// Set this before each tick, if the disk has a limit.
     pub space: Option<Space>,
     /// Set this before each tick. True if the node refuses writes for lack of space.
@@ -137,6 +142,8 @@ impl Upkeep {
             first_seen_ms,
             bytes,
             base_bytes,
+            unmerged_bytes: 0,
+            is_behind: false,
             space,
             is_disk_full: false,
             is_shrinking,
@@ -150,9 +157,16 @@ impl Upkeep {
         REST_MS_MAX.min(self.retention.base_ms / 4)
     }
 
-    /// Does the work that is due. Call this about once a second.
-    pub fn tick(&mut self, archive: &Archive, now: &Surroundings, snapshot: impl FnOnce() -> Snapshot) -> Result<()> {
-        self.is_shrinking = false;
+    /// Does the work that is due. Call this about once a second. A merge calls `pause` after each small portion of its
+    /// work, unless the merges are behind.
+    pub fn tick(
+        &mut self,
+        archive: &Archive,
+        now: &Surroundings,
+        snapshot: impl FnOnce() -> Snapshot,
+        pause: &dyn Fn(),
+    ) -> Result<()> {
+        (self.is_shrinking, self.is_behind) = (false, false);
         self.cut.take_if(|cut| cut.known_until_ms <= now.mono_ms);
         if now.mono_ms < self.paused_until_ms {
             return Ok(());
@@ -165,7 +179,7 @@ impl Upkeep {
         if self.snapshot.is_none() && (self.is_base_due(&view, now) || self.blocks_writes(&view, now)) {
             self.snapshot = Some(snapshot());
         }
-        self.work(archive, &view, now).inspect_err(|error| {
+        self.work(archive, &view, now, pause).inspect_err(|error| {
             (self.paused_until_ms, self.failure) = (now.mono_ms + self.gap_ms, Some(error.clone()));
         })
     }
@@ -199,7 +213,9 @@ impl Upkeep {
         added
     }
 
-    fn work(&mut self, archive: &Archive, view: &View, now: &Surroundings) -> Result<()> {
+    fn work(&mut self, archive: &Archive, view: &View, now: &Surroundings, pause: &dyn Fn()) -> Result<()> {
+        let groups = to_merge(view);
+        self.unmerged_bytes = groups.iter().flatten().map(|segment| segment.index.raw_bytes()).sum();
         if let Some(segment) = self.spare_future(view, HybridTime::end_of_ms(now.wall_ms)) {
             segment.retire();
             return Ok(());
@@ -218,7 +234,14 @@ impl Upkeep {
         }
         match self.snapshot.take_if(|snapshot| now.live.clock.covers_all(&snapshot.live.clock)) {
             Some(snapshot) => self.add_base(archive, view, snapshot, now)?,
-            None => to_merge(view).try_for_each(|segments| archive.replace(&segments, &combine(&segments)?))?,
+            None => {
+                let is_behind = groups.iter().any(|group| group.len() >= 2 * FAN_IN);
+                let mut pace = if is_behind { Pace::default() } else { Pace::new(pause) };
+                for group in &groups {
+                    archive.replace(&group[..FAN_IN], &combine(&group[..FAN_IN], &mut pace)?)?;
+                }
+                self.is_behind = is_behind;
+            }
         }
         self.failure.take_if(|_| self.snapshot.is_none());
         Ok(())
@@ -307,13 +330,14 @@ fn expire(archive: &Archive, view: &View, base: &Summary) -> Result<()> {
     archive.replace(&expired, &horizon).inspect_err(|_| archive.remove(&expired))
 }
 
-/// The groups of segments to merge. The same bases cover all segments of a group, so these segments expire together.
-fn to_merge(view: &View) -> impl Iterator<Item = Vec<Arc<Segment>>> {
+/// The groups with enough segments for a merge. The same bases cover all segments of a group, so these segments expire
+/// together.
+fn to_merge(view: &View) -> Vec<Vec<Arc<Segment>>> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for ops in view.ops.iter().filter(|ops| ops.is_saved() && ops.index.raw_bytes() < LARGE_BYTES) {
         let base = view.bases.iter().position(|base| view.contains(Some(base), &ops.summary.covered));
         let size = (ops.index.raw_bytes() / SMALL_BYTES).checked_ilog(FAN_IN);
         groups.entry((base, size)).or_default().push(ops.clone());
     }
-    groups.into_values().filter_map(|group| group.get(..FAN_IN).map(<[_]>::to_vec))
+    groups.into_values().filter(|group| group.len() >= FAN_IN).collect()
 }

@@ -3,17 +3,19 @@
 use std::io;
 use std::path::Path;
 
-use folkmoot_core::engine::rows::persist::RowRef;
+use folkmoot_core::engine::rows::persist::{RowRef, Tree};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{RESERVE_BYTES, Store, check_free};
 use crate::store::encryption::rows;
 use crate::store::redo::{self, RedoReader, RedoWriter};
+use crate::store::runs::RunWriter;
 use crate::store::{Changed, StoreError, durable};
 
 /// The approximate maximum size of a batch.
 const BATCH_BYTES: usize = 1 << 20;
-/// A smaller row counts as this size. sled copies a page for each row, and frees the copies only after the batch.
+/// A smaller row counts as this size. Outside a run, sled copies a page for each row, and frees the copies only after
+/// the batch.
 const ROW_BYTES_MIN: usize = 512;
 /// A large flush needs this many times its size on the disk: once for the redo file, and about twice for the backend.
 const DISK_COPIES: u64 = 3;
@@ -33,15 +35,20 @@ impl Store {
     /// Writes the rows durably. After a crash, the store opens with all of them or none. If a key comes twice, its last
     /// row counts. After an error, the next write must be the same flush.
     pub fn flush(&mut self, mut rows: Vec<RowRef<'_>>, on_step: &mut dyn FnMut(FlushStep)) -> Result<(), StoreError> {
+        let mut run = self.arrange(&mut rows)?;
         let Some(dir) = self.dir.clone().filter(|_| batches(&rows).nth(1).is_some()) else {
-            return self.write(self.flatten(rows)?);
+            return self.write(self.flatten(&rows, &mut run)?);
         };
         if self.redo_end.is_none() {
             if let Some(cipher) = &self.cipher {
-                // In the order of the stored keys, each page of the backend is written only once.
-                rows.sort_by_cached_key(|row| rows::rank(cipher, row.tree(), &row.key()));
+                // In the order of the stored keys, each page of the backend is written only once. The rows of a run
+                // keep their order.
+                let is_in_run = |row: &RowRef<'_>| run.is_some() && row.tree() == Tree::Cells;
+                rows.sort_by_cached_key(
+                    |row| if is_in_run(row) { 0 } else { rows::rank(cipher, row.tree(), &row.key()) },
+                );
             }
-            self.write_redo(&dir, &rows, on_step)?;
+            self.write_redo(&dir, &rows, run, on_step)?;
         }
         drop(rows);
         on_step(FlushStep::Synced);
@@ -71,13 +78,13 @@ impl Store {
         &mut self,
         dir: &Path,
         rows: &[RowRef<'_>],
+        mut run: Option<RunWriter>,
         on_step: &mut dyn FnMut(FlushStep),
     ) -> Result<(), StoreError> {
-        self.prepare(0)?;
         check_free(dir, RESERVE_BYTES + DISK_COPIES * rows.iter().map(|row| row.bytes() as u64).sum::<u64>())?;
         let mut writer = RedoWriter::create(dir, self.number, self.hash()).map_err(unchanged)?;
         for batch in batches(rows) {
-            writer.push(&self.flatten(batch.iter().copied())?).map_err(unchanged)?;
+            writer.push(&self.flatten(batch, &mut run)?).map_err(unchanged)?;
             on_step(FlushStep::Written);
         }
         let end = writer.finish().map_err(unknown)?;

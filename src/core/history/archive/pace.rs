@@ -1,0 +1,25 @@
+//! Cuts long work into portions. The caller can pause between them, so that requests get a core.
+
+/// The work of one portion, counted in bytes of ops. Other steps count as the bytes that take about as long.
+const PORTION_BYTES: usize = 64 << 10;
+
+/// Calls a function after each portion of work. The default never pauses.
+#[derive(Default)]
+pub(super) struct Pace<'a> {
+    pause: Option<&'a dyn Fn()>,
+    bytes: usize,
+}
+
+impl<'a> Pace<'a> {
+    pub fn new(pause: &'a dyn Fn()) -> Self {
+        Self { pause: Some(pause), bytes: 0 }
+    }
+
+    pub fn count(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        if self.bytes >= PORTION_BYTES {
+            self.bytes = 0;
+            self.pause.into_iter().for_each(|pause| pause());
+        }
+    }
+}

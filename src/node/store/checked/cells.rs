@@ -1,0 +1,155 @@
+//! Reads and writes the tree `cells` as [runs](crate::store::runs).
+//!
+//! Up to version 0.3, each row of this tree was a record of its own. Such a *loose* row stays until a flush replaces
+//! it, or until [`Store::convert`] moves it. Each batch that puts a key into a run also removes its loose row. So no
+//! key is in both places, and a start can read a store at any stage of its conversion.
+
+use std::ops::ControlFlow;
+
+use folkmoot_core::engine::rows::persist::{RowRef, Tree, WriteBatch};
+
+use super::{FlatWrites, Order, Store, undecryptable, wrong_checksum};
+use crate::store::encryption::Place;
+use crate::store::open::allows_runs;
+use crate::store::record::{checksum_of, flat_key, seal, unseal};
+use crate::store::runs::{CATALOG_KEY, Catalog, Compaction, Merge, Packs, Record, Row, RunWriter, STEP_BYTES};
+use crate::store::tree_checksum::TreeChecksum;
+use crate::store::{StoreError, Visit};
+
+/// One step of a conversion moves at most this many rows. sled copies a page to remove each of them.
+const CONVERTED_ROWS_MAX: usize = 1_024;
+
+/// What a store remembers about its runs. A restart may lose all of it.
+#[derive(Debug, Default)]
+pub(super) struct Runs {
+    /// True if the file `FORMAT` keeps older programs away.
+    are_allowed: bool,
+    /// The running compaction, with the estimate of the live rows at its start.
+    compaction: Option<(Compaction, u64)>,
+    /// The last full compaction found this much more than that estimate. Another one would not free it either.
+    excess_bytes: u64,
+}
+
+impl Store {
+    /// Takes one step towards fewer runs and fewer hidden rows. Returns false if no step was due. `live_bytes` is a
+    /// high estimate of the size of the rows in `cells`. Neither an error nor a crash changes what a scan finds.
+    pub fn compact(&mut self, live_bytes: u64) -> Result<bool, StoreError> {
+        if self.redo_end.is_some() {
+            return Ok(false);
+        }
+        self.prepare(0)?;
+        let (running, mut seen) = (self.runs.compaction.take(), TreeChecksum::default());
+        let catalog = self.catalog(&mut seen)?;
+        let mut read = |from: &[u8], to: &[u8]| self.read_runs(from, to, &mut seen);
+        let due = catalog.first_to_merge(live_bytes.saturating_add(self.runs.excess_bytes));
+        let (mut compaction, live_bytes) = match (running, due) {
+            (Some(running), _) => running,
+            (None, Some(first)) => (Compaction::new(&catalog, first, self.number + 1, &mut read)?, live_bytes),
+            (None, None) => return Ok(false),
+        };
+        let records = compaction.step(catalog, &mut read)?;
+        self.write(self.seal_runs(records))?;
+        if !compaction.is_done() {
+            self.runs.compaction = Some((compaction, live_bytes));
+        } else if let Some(bytes) = compaction.live_bytes() {
+            self.runs.excess_bytes = bytes.saturating_sub(live_bytes);
+        }
+        Ok(true)
+    }
+
+    /// The size of the rows that the running compaction has not read yet.
+    pub fn uncompacted_bytes(&self) -> u64 {
+        self.runs.compaction.as_ref().map_or(0, |(compaction, _)| compaction.unread_bytes())
+    }
+
+    /// Moves some loose rows into a run, in one atomic batch. Returns false if none is left, or if the store still has
+    /// the format of an older version.
+    pub fn convert(&mut self) -> Result<bool, StoreError> {
+        if self.redo_end.is_some() || !self.has_records(Tree::Cells) || !self.uses_runs() {
+            return Ok(false);
+        }
+        self.prepare(0)?;
+        let (mut batch, mut bytes) = (WriteBatch::default(), 0);
+        self.scan_loose(Tree::Cells, &mut |key, value| {
+            batch.put(Tree::Cells, key, value);
+            bytes += (key.len() + value.len()) as u64;
+            let has_room = bytes < STEP_BYTES && batch.writes.len() < CONVERTED_ROWS_MAX;
+            if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        self.apply(&batch)?;
+        if !self.has_records(Tree::Cells) {
+            tracing::info!("the store has been converted to the layout of this version");
+        }
+        Ok(true)
+    }
+
+    /// Sorts the rows, and keeps the last one of each key. Returns the writer of a new run, if the store uses runs.
+    pub(super) fn arrange(&mut self, rows: &mut Vec<RowRef<'_>>) -> Result<Option<RunWriter>, StoreError> {
+        rows.sort_by(|a, b| a.cmp_place(*b));
+        rows.dedup_by(|later, kept| {
+            let is_same = later.cmp_place(*kept).is_eq();
+            if is_same {
+                *kept = *later;
+            }
+            is_same
+        });
+        // After a failure, only the reopened backend knows its runs and its last batch.
+        self.prepare(0)?;
+        if !self.uses_runs() {
+            return Ok(None);
+        }
+        Ok(Some(RunWriter::new(self.catalog(&mut TreeChecksum::default())?, self.number + 1)))
+    }
+
+    fn uses_runs(&mut self) -> bool {
+        self.runs.are_allowed = self.runs.are_allowed || self.dir.as_deref().is_some_and(allows_runs);
+        self.runs.are_allowed || self.has_records(Tree::Runs)
+    }
+
+    /// Visits the rows of all runs in key order. Returns `Break` if `visit` did.
+    pub(super) fn scan_runs(&self, visit: Visit<'_>) -> Result<ControlFlow<()>, StoreError> {
+        let mut seen = TreeChecksum::default();
+        let catalog = self.catalog(&mut seen)?;
+        let mut read = |from: &[u8], to: &[u8]| self.read_runs(from, to, &mut seen);
+        let mut merge = Merge::new(&catalog, 0, &mut read)?;
+        while let Some(Row { key, value, .. }) = merge.next_row(&mut read)? {
+            if value.is_some_and(|value| visit(key, value).is_break()) {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        if !self.stopped {
+            self.compare(Tree::Runs, seen)?;
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    pub(super) fn seal_runs(&self, records: Vec<Record>) -> FlatWrites {
+        let sealed = |key: &[u8], value: Vec<u8>| match &self.cipher {
+            Some(cipher) => seal(Tree::Runs, key, &cipher.encrypt(Place::Row(Tree::Runs, key), &value)),
+            None => seal(Tree::Runs, key, &value),
+        };
+        let flat = |(key, value): Record| (flat_key(Tree::Runs, &key), value.map(|value| sealed(&key, value)));
+        records.into_iter().map(flat).collect()
+    }
+
+    fn catalog(&self, seen: &mut TreeChecksum) -> Result<Catalog, StoreError> {
+        let found = self.read_runs(CATALOG_KEY, &[CATALOG_KEY, &[0]].concat(), seen)?;
+        found.first().map_or_else(|| Ok(Catalog::default()), |(_, catalog)| Catalog::decode(catalog))
+    }
+
+    /// Checks and decrypts the records in `from..to`, and adds their checksums to `seen`.
+    fn read_runs(&self, from: &[u8], to: &[u8], seen: &mut TreeChecksum) -> Result<Packs, StoreError> {
+        let unsealed = |key: &[u8], sealed: &[u8]| -> Result<Vec<u8>, StoreError> {
+            let value = unseal(Tree::Runs, key, sealed).ok_or_else(|| wrong_checksum(Tree::Runs, key))?;
+            let Some(cipher) = &self.cipher else { return Ok(value.to_vec()) };
+            cipher.decrypt(Place::Row(Tree::Runs, key), value).ok_or_else(|| undecryptable(Tree::Runs))
+        };
+        let mut records = Vec::new();
+        self.scan_between(&flat_key(Tree::Runs, from), &flat_key(Tree::Runs, to), Order::Up, &mut |key, sealed| {
+            checksum_of(sealed).into_iter().for_each(|sum| seen.add(sum));
+            records.push(unsealed(key, sealed).map(|value| (key.to_vec(), value)));
+            ControlFlow::Continue(())
+        })?;
+        records.into_iter().collect()
+    }
+}
