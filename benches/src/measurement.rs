@@ -37,6 +37,17 @@ impl Measurement {
         Self { p99: Some(p99), samples: times.len() as u64, ..Self::once(name, p50, "ms p50") }
     }
 
+    /// The medians of several rounds of one figure. `None` without a round.
+    pub fn median(rounds: &[Self]) -> Option<Self> {
+        let first = rounds.first()?;
+        Some(Self {
+            value: median(rounds.iter().map(|round| round.value).collect()),
+            p99: first.p99.map(|_| median(rounds.iter().filter_map(|round| round.p99).collect())),
+            samples: rounds.iter().map(|round| round.samples).sum(),
+            ..first.clone()
+        })
+    }
+
     pub fn with_target(self, target: Target) -> Self {
         let (target, of_target) = match target {
             Target::AtMost(target) => (format!("≤ {target}"), self.value / target),

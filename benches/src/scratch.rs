@@ -11,7 +11,8 @@ use tempfile::TempDir;
 const REMOVE_TRIES_MAX: usize = 500;
 const REMOVE_PAUSE: Duration = Duration::from_millis(10);
 
-/// Dropping this value removes the directory. Drop the processes first.
+/// Dropping this value removes the directory. Drop the processes first, and measure nothing afterwards: a disk that
+/// discards the blocks delays each sync for a long time.
 #[derive(Debug)]
 pub struct Scratch(TempDir);
 
@@ -26,6 +27,11 @@ impl Scratch {
     pub fn path(&self) -> &Path {
         self.0.path()
     }
+}
+
+/// Waits until the disks have what earlier measurements left in the cache. Otherwise it delays the next syncs.
+pub fn settle() {
+    rustix::fs::sync();
 }
 
 impl Drop for Scratch {

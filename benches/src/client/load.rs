@@ -3,15 +3,18 @@
 use std::cell::Cell;
 use std::io::{self, Write};
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use folkmoot_client::{Address, Client, WriteOptions};
 use folkmoot_terminal::exit::Error;
 use futures::future::try_join_all;
+use serde_json::{Map, Value};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::grpc::Etcd;
-use super::requests::{Item, Request};
+use super::requests::{BATCH_CLIENTS, BATCH_LEN, Ids, Item, Request};
 
 pub const KEYS: u64 = 10_000;
 /// Each value is this text, with the number of the write at its start. The text does not compress.
@@ -30,6 +33,9 @@ pub struct Server {
     pub request: Request,
     /// The requests use this many keys in turn.
     pub keys: u64,
+    pub ids: Ids,
+    /// If true, all clients call `put` on one [`Client`], as the tasks of a program do. Only for writes to Folkmoot.
+    pub shares_client: bool,
     /// With a rate per second, requests are due at even intervals. A request that finds no free client waits, and this
     /// time counts as latency. Without a rate, each client sends its next request when it gets a reply.
     pub rate: Option<f64>,
@@ -41,8 +47,18 @@ pub struct Server {
 impl Server {
     pub fn new(protocol: Protocol, url: &str) -> Self {
         let address = url.trim_start_matches("http://").trim_end_matches('/').to_owned();
-        let request = Request::Write;
-        Self { protocol, written: 0, request, keys: KEYS, rate: None, written_max: u64::MAX, address }
+        let (request, ids) = (Request::Write, Ids::Random);
+        Self {
+            protocol,
+            written: 0,
+            request,
+            keys: KEYS,
+            ids,
+            shares_client: false,
+            rate: None,
+            written_max: u64::MAX,
+            address,
+        }
     }
 
     /// Writes each of `keys` keys once.
@@ -50,11 +66,17 @@ impl Server {
         Self { keys, ..self.clone() }.write(keys).await.map(|()| self.written += keys)
     }
 
-    /// Writes the next `keys` keys.
+    /// The key with this number. A batch takes [`BATCH_LEN`] numbers for each request.
+    pub fn key(&self, number: u64) -> String {
+        self.ids.of(number % self.keys)
+    }
+
+    /// Writes the next `keys` keys, or as many batches.
     pub async fn write(&mut self, keys: u64) -> Result<(), Error> {
         let mut filler = Self { written_max: self.written + keys, ..self.clone() };
-        let limit = FILL_TIMEOUT * keys.div_ceil(100_000).max(1) as u32;
-        let written = filler.load(keys.min(64) as usize, limit).await?.0.len();
+        let (clients, each) = if self.request == Request::Batch { (BATCH_CLIENTS, BATCH_LEN) } else { (64, 1) };
+        let limit = FILL_TIMEOUT * (keys * each).div_ceil(100_000).max(1) as u32;
+        let written = filler.load(clients.min(keys as usize), limit).await?.0.len();
         self.written = filler.written;
         match written as u64 == keys {
             true => Ok(()),
@@ -84,6 +106,10 @@ impl Server {
             Protocol::Etcd => {
                 let etcd = Etcd::connect(self.connect().await?).await?;
                 (0..clients).map(|_| Connection::Grpc(etcd.clone())).collect()
+            }
+            Protocol::Folkmoot if self.shares_client => {
+                let client = Rc::new(Client::new(&format!("http://{}", self.address)).map_err(failed)?);
+                (0..clients).map(|_| Connection::Shared(client.clone())).collect()
             }
             _ => try_join_all((0..clients).map(|_| self.greet())).await?,
         };
@@ -134,7 +160,14 @@ impl Server {
         match connection {
             Connection::Grpc(etcd) => {
                 let (key, value) = self.key_and_value(n);
-                etcd.send(self.request, Item { n, key: &key, value: &value, inbox: 0 }).await
+                etcd.send(self.request, Item { n, key: &key, value: &value, inbox: 0, keys: (self.keys, self.ids) })
+                    .await
+            }
+            Connection::Shared(client) => {
+                let (key, value) = self.key_and_value(n);
+                let address = Address::new("bench", &key).map_err(failed)?;
+                let fields = Map::from_iter([("v".to_owned(), Value::String(value))]);
+                client.documents().put(&address, fields, &WriteOptions::default()).await.map(drop).map_err(failed)
             }
             Connection::Plain { stream, inbox, body, buffer } => {
                 self.format_request(n, *inbox, body, buffer)?;
@@ -153,7 +186,7 @@ impl Server {
     fn key_and_value(&self, n: u64) -> (String, String) {
         let mut value = format!("{n}-");
         value.push_str(&VALUE[value.len()..]);
-        (format!("k{:05}", n % self.keys), value)
+        (self.key(n), value)
     }
 
     /// Replaces `out` with the request for write number `n`. `body` is scratch space.
@@ -161,7 +194,8 @@ impl Server {
         let (key, value) = self.key_and_value(n);
         body.clear();
         out.clear();
-        self.request.format(self.protocol, Item { n, key: &key, value: &value, inbox }, body, out)?;
+        let item = Item { n, key: &key, value: &value, inbox, keys: (self.keys, self.ids) };
+        self.request.format(self.protocol, item, body, out)?;
         if matches!(self.protocol, Protocol::Redis | Protocol::Nats) {
             return Ok(());
         }
@@ -176,6 +210,11 @@ impl Server {
 enum Connection {
     Plain { stream: TcpStream, inbox: u16, body: Vec<u8>, buffer: Vec<u8> },
     Grpc(Etcd),
+    Shared(Rc<Client>),
+}
+
+fn failed(error: impl std::fmt::Display) -> io::Error {
+    io::Error::other(error.to_string())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,4 +9,4 @@ mod requests;
 mod watch;
 
 pub use load::{KEYS, Protocol, Server};
-pub use requests::{BATCH_LEN, ETCD_LEASE, LEASE_S, Request, nats_message, nats_request};
+pub use requests::{BATCH_CLIENTS, BATCH_LEN, ETCD_LEASE, Ids, LEASE_S, Request, nats_message, nats_request};

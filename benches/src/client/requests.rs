@@ -14,6 +14,32 @@ pub const LEASE_S: u64 = 3_600;
 pub const ETCD_LEASE: i64 = 1;
 /// The number of documents in a [`Request::Batch`].
 pub const BATCH_LEN: u64 = 100;
+/// This many clients send batches at the same time.
+pub const BATCH_CLIENTS: usize = 8;
+
+/// The order of the ids. Ascending ones flatter a store, because all new rows go to the same pages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ids {
+    /// As long as a UUID, and in no order.
+    Random,
+    Ascending,
+}
+
+impl Ids {
+    /// Different numbers give different ids.
+    pub fn of(self, number: u64) -> String {
+        // The last step of SplitMix64, which maps no two numbers to the same one.
+        let mix = |x: u64| {
+            let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+            let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+            x ^ (x >> 31)
+        };
+        match self {
+            Self::Random => format!("k{:016x}{:016x}", mix(number), mix(!number)),
+            Self::Ascending => format!("k{number:05}"),
+        }
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
@@ -40,6 +66,8 @@ pub(super) struct Item<'a> {
     pub value: &'a str,
     /// The local port of the connection. It names the subject to which NATS sends the reply.
     pub inbox: u16,
+    /// A batch makes its own keys. There are this many, and they have these ids.
+    pub keys: (u64, Ids),
 }
 
 impl Request {
@@ -53,7 +81,12 @@ impl Request {
         }
     }
 
-    fn folkmoot(self, Item { n, key, value, .. }: Item, body: &mut Vec<u8>, out: &mut Vec<u8>) -> io::Result<()> {
+    fn folkmoot(
+        self,
+        Item { n, key, value, keys: (keys, ids), .. }: Item,
+        body: &mut Vec<u8>,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
         match self {
             Self::Write | Self::ReplicatedWrite => {
                 let query = if self == Self::Write { "" } else { "?durability=replicas:2" };
@@ -67,9 +100,11 @@ impl Request {
             }
             Self::Batch => {
                 write!(out, "POST /v1/batch")?;
+                let first = n * BATCH_LEN;
                 for n in 0..BATCH_LEN {
+                    let key = ids.of((first + n) % keys);
                     let (before, value) = (if n == 0 { r#"{"writes":["# } else { "," }, &value[2..]);
-                    write!(body, r#"{before}{{"op":"put","collection":"bench","id":"{key}{n:02}","#)?;
+                    write!(body, r#"{before}{{"op":"put","collection":"bench","id":"{key}","#)?;
                     write!(body, r#""fields":{{"v":"{value}{n:02}"}}}}"#)?;
                 }
                 write!(body, "]}}")
@@ -95,7 +130,7 @@ impl Request {
         if matches!(self, Self::ReplicatedWrite | Self::Lock) { write!(out, "WAIT 1 0\r\n") } else { Ok(()) }
     }
 
-    fn nats(self, Item { n, key, value, inbox }: Item, out: &mut Vec<u8>) -> io::Result<()> {
+    fn nats(self, Item { n, key, value, inbox, .. }: Item, out: &mut Vec<u8>) -> io::Result<()> {
         const IF_ABSENT: &str = "NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: 0\r\n\r\n";
         match self {
             Self::Write | Self::ReplicatedWrite => nats_request(out, format_args!("$KV.bench.{key}"), inbox, value),
@@ -184,6 +219,18 @@ pub(super) fn contains(bytes: &[u8], text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_random_ids_of_a_batch_are_different_and_far_apart() {
+        let (item, mut body) =
+            (Item { n: 7, key: "", value: "value", inbox: 0, keys: (u64::MAX, Ids::Random) }, Vec::new());
+        Request::Batch.format(Protocol::Folkmoot, item, &mut body, &mut Vec::new()).unwrap();
+        let batch: serde_json::Value = serde_json::from_slice(&body).unwrap();
+        let ids = Vec::from_iter(batch["writes"].as_array().unwrap().iter().map(|write| write["id"].as_str().unwrap()));
+        assert_eq!(ids, Vec::from_iter((700..800).map(|number| Ids::Random.of(number))));
+        let beginnings = std::collections::BTreeSet::from_iter(ids.iter().map(|id| &id[..8]));
+        assert!(beginnings.len() == ids.len() && !ids.is_sorted());
+    }
 
     #[test]
     fn a_missing_key_or_a_refused_lock_is_no_success() {

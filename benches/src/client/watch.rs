@@ -33,7 +33,7 @@ impl Server {
         let (mut times, mut body, mut request, start) = (Vec::new(), Vec::new(), Vec::new(), Instant::now());
         while times.is_empty() || start.elapsed() < length {
             let n = self.written + times.len() as u64;
-            let key = format!("k{:05}", n % self.keys);
+            let key = self.key(n);
             let key = if self.protocol == Protocol::Etcd { base64(&key).to_string() } else { key };
             self.format_request(n, inbox, &mut body, &mut request)?;
             let before = Instant::now();

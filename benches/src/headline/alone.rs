@@ -8,16 +8,18 @@ use folkmoot_node::Node;
 use folkmoot_terminal::exit::Error;
 
 use super::command::Sizes;
-use crate::client::{BATCH_LEN, Protocol, Request};
+use crate::client::{BATCH_CLIENTS, BATCH_LEN, Ids, Protocol, Request};
+use crate::measurement::median;
 use crate::run::Run;
+use crate::scratch::settle;
 use crate::systems::Servers;
 
-const BATCH_CLIENTS: usize = 8;
-
-pub async fn batched_writes(run: &Run, sizes: Sizes) -> Result<f64, Error> {
-    let servers = Servers::start(Protocol::Folkmoot, 1, run.dir()).await?;
+/// `turn` is a new name for a directory.
+pub async fn batched_writes(run: &Run, sizes: Sizes, turn: &str, ids: Ids) -> Result<f64, Error> {
+    let servers = Servers::start(Protocol::Folkmoot, 1, &run.dir().join(turn)).await?;
+    settle();
     let mut client = servers.creator();
-    client.request = Request::Batch;
+    (client.request, client.ids) = (Request::Batch, ids);
     let (times, took) = client.load(BATCH_CLIENTS, sizes.length).await?;
     servers.kill().await;
     Ok((times.len() as u64 * BATCH_LEN) as f64 / took.as_secs_f64())
@@ -25,9 +27,9 @@ pub async fn batched_writes(run: &Run, sizes: Sizes) -> Result<f64, Error> {
 
 pub async fn cached_reads(run: &Run, sizes: Sizes) -> Result<f64, Error> {
     let node = Node::builder().data_dir(run.dir().join("embedded")).start().await.map_err(failed)?;
-    let rate = read_hits(&node, sizes);
+    let rates: Result<Vec<f64>, Error> = (0..sizes.rounds).map(|_| read_hits(&node, sizes)).collect();
     node.shutdown().await;
-    rate
+    rates.map(median)
 }
 
 fn read_hits(node: &Node, sizes: Sizes) -> Result<f64, Error> {
@@ -36,7 +38,7 @@ fn read_hits(node: &Node, sizes: Sizes) -> Result<f64, Error> {
         cache.put(&key(n).map_err(failed)?, &"x".repeat(100), &EntryOptions::default()).map_err(failed)?;
     }
     let (start, mut count) = (Instant::now(), 0);
-    while start.elapsed() < sizes.length {
+    while start.elapsed() < sizes.length / sizes.rounds {
         black_box(cache.get(&key(count).map_err(failed)?).ok_or_else(|| failed("the cache has lost an entry"))?);
         count += 1;
     }

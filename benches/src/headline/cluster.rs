@@ -1,5 +1,6 @@
 //! Measures three nodes at work. Each part fails unless the nodes show the right values.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use folkmoot_client::{Client, WatchOptions};
@@ -9,6 +10,7 @@ use folkmoot_lab::documents::{self, address};
 use folkmoot_lab::driver::{Driver, Fault};
 use folkmoot_lab::percentile_ms;
 use folkmoot_lab::processes::{processor_s, resident_bytes};
+use folkmoot_node::monitoring::scrape::Scrape;
 use folkmoot_terminal::exit::Error;
 use futures::{StreamExt, TryStreamExt, stream};
 use reqwest::Method;
@@ -16,8 +18,9 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::command::Sizes;
+use crate::client::Ids;
 use crate::measurement::median;
-use crate::systems::metric;
+use crate::systems::{metric, scrape};
 
 const BATCH_LEN: usize = 250;
 const RESOLVERS: usize = 64;
@@ -96,28 +99,37 @@ pub async fn saved_by_compression(cluster: &Driver, sizes: Sizes) -> Result<f64,
 pub async fn checkpoints(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
     let (client, request) = (cluster.node(0)?.client, NewCheckpoint::default());
     client.checkpoints().create(&request).await?;
-    let (start, mut count) = (Instant::now(), 0);
-    while start.elapsed() < sizes.length {
-        send(&client, &[documents::put("news/last", json!({ "checkpoint": count }))]).await?;
-        client.checkpoints().create(&request).await?;
-        count += 1;
+    let mut rates = Vec::new();
+    for round in 0..sizes.rounds {
+        let (start, mut count) = (Instant::now(), 0);
+        while start.elapsed() < sizes.length {
+            send(&client, &[documents::put("news/last", json!({ "checkpoint": format!("{round}.{count}") }))]).await?;
+            client.checkpoints().create(&request).await?;
+            count += 1;
+        }
+        rates.push(f64::from(count) / start.elapsed().as_secs_f64());
     }
-    Ok(f64::from(count) / start.elapsed().as_secs_f64())
+    Ok(median(rates))
 }
 
-/// The conflicts that are detected, and those that are resolved, in each second.
-pub async fn conflicts(cluster: &Driver, sizes: Sizes) -> Result<[f64; 2], Error> {
+/// The conflicts that are detected, and those that are resolved, in each second. Also the longest hold of a replica's
+/// lock from the heal until all conflicts are listed, in ms.
+pub async fn conflicts(cluster: &Driver, sizes: Sizes, ids: Ids) -> Result<[f64; 3], Error> {
     let client = cluster.node(0)?.client;
     let schema = json!({ "fields": { "owner": { "type": "contested", "resolver": "manual" } } });
     client.call::<Value>(Method::PUT, "/v1/schemas/disputed", &schema).await?;
-    let write = |side: usize, n| documents::put(&format!("disputed/{n}"), json!({ "owner": side }));
-    let start = diverge(cluster, sizes, write).await?;
+    let write = |side: usize, n| documents::put(&format!("disputed/{}", id_of(ids, n)), json!({ "owner": side }));
+    let (start, before) = diverge(cluster, sizes, write).await?;
     let found = open_conflicts(&client).await?;
-    let (detected, start) = (start.elapsed(), Instant::now());
+    let detected = start.elapsed();
+    let holds = before.iter().zip(scrape_all(cluster).await?).map(|(before, after)| longest_hold_s(before, &after));
+    let hold_s = holds.collect::<Option<Vec<f64>>>().map(|holds| holds.into_iter().fold(0.0, f64::max));
+    let hold_s = hold_s.ok_or_else(|| Error::Failed("a node does not report the holds of its lock".to_owned()))?;
+    let start = Instant::now();
     let resolution = Resolution { value: Some(json!(2)), ..Resolution::default() };
     let resolve = |id| client.conflicts().resolve(id, &resolution, false);
-    let ids = stream::iter(found.iter().map(String::as_str));
-    ids.map(resolve).buffer_unordered(RESOLVERS).try_for_each(|_| std::future::ready(Ok(()))).await?;
+    let open = stream::iter(found.iter().map(String::as_str));
+    open.map(resolve).buffer_unordered(RESOLVERS).try_for_each(|_| std::future::ready(Ok(()))).await?;
     cluster.wait_equal(TIMEOUT).await?;
     let (resolved, left) = (start.elapsed(), open_conflicts(&cluster.node(2)?.client).await?.len());
     if (found.len(), left) != (sizes.contested, 0) {
@@ -127,7 +139,27 @@ pub async fn conflicts(cluster: &Driver, sizes: Sizes) -> Result<[f64; 2], Error
             sizes.contested
         )));
     }
-    Ok([detected, resolved].map(|took| sizes.contested as f64 / took.as_secs_f64()))
+    let [detected, resolved] = [detected, resolved].map(|took| sizes.contested as f64 / took.as_secs_f64());
+    Ok([detected, resolved, 1e3 * hold_s])
+}
+
+fn id_of(ids: Ids, n: usize) -> String {
+    if ids == Ids::Random { ids.of(n as u64) } else { n.to_string() }
+}
+
+async fn scrape_all(cluster: &Driver) -> Result<Vec<Scrape>, Error> {
+    futures::future::try_join_all(cluster.clients().iter().map(scrape)).await
+}
+
+/// The longest hold of a node's lock between two scrapes. The node reports only its longest hold since its start. If
+/// that was an earlier one, the result is the upper bound from the histogram.
+fn longest_hold_s(before: &Scrape, after: &Scrape) -> Option<f64> {
+    let [before, buckets] =
+        [before, after].map(|page| page.sums("folkmoot_replica_lock_seconds_bucket", &BTreeMap::new(), Some("le")));
+    let new = |bound: &str| Some(buckets.get(bound)? - before.get(bound)?);
+    let all = new("+Inf")?;
+    let bounds = buckets.keys().filter(|bound| new(bound) == Some(all)).filter_map(|bound| bound.parse::<f64>().ok());
+    Some(bounds.fold(after.sum("folkmoot_replica_lock_longest_seconds", [])?, f64::min))
 }
 
 async fn open_conflicts(client: &Client) -> Result<Vec<String>, Error> {
@@ -142,9 +174,10 @@ async fn open_conflicts(client: &Client) -> Result<Vec<String>, Error> {
 }
 
 /// The documents that merge in each second.
-pub async fn merges(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
+pub async fn merges(cluster: &Driver, sizes: Sizes, ids: Ids) -> Result<f64, Error> {
     let incr = |side: usize| Write::Upsert(vec![Edit::Incr { field: "n".to_owned(), by: side as i64 + 1 }]);
-    let took = diverge(cluster, sizes, |side, n| (address(&format!("counted/{n}")), incr(side))).await?.elapsed();
+    let write = |side: usize, n: usize| (address(&format!("counted/{}", id_of(ids, n))), incr(side));
+    let took = diverge(cluster, sizes, write).await?.0.elapsed();
     let counters = documents::read(&cluster.node(0)?.client, "counted").await?;
     match counters.values().filter(|fields| fields["n"] == 3).count() {
         right if right == sizes.contested => Ok(right as f64 / took.as_secs_f64()),
@@ -152,21 +185,23 @@ pub async fn merges(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
     }
 }
 
-/// Writes on both sides of a partition, and heals it. Returns when the nodes are equal, with the time of the heal.
+/// Writes on both sides of a partition, and heals it. Returns when the nodes are equal, with the time of the heal,
+/// and the metrics of the nodes just before it.
 async fn diverge(
     cluster: &Driver,
     sizes: Sizes,
     write: impl Fn(usize, usize) -> (Address, Write),
-) -> Result<Instant, Error> {
+) -> Result<(Instant, Vec<Scrape>), Error> {
     cluster.wait_equal(TIMEOUT).await?;
     cluster.apply(&Fault::partition(&[vec![0], vec![1, 2]])).await?;
     for side in 0..2 {
         send(&cluster.node(side)?.client, &Vec::from_iter((0..sizes.contested).map(|n| write(side, n)))).await?;
     }
+    let before = scrape_all(cluster).await?;
     let start = Instant::now();
     cluster.apply(&Fault::Heal).await?;
     cluster.wait_equal(TIMEOUT).await?;
-    Ok(start)
+    Ok((start, before))
 }
 
 pub async fn fill(cluster: &Driver, sizes: Sizes) -> Result<(), Error> {
@@ -198,4 +233,21 @@ fn machine(collection: &str, n: usize) -> (Address, Write) {
         "network": "default",
     });
     documents::put(&format!("{collection}/vm-{n}"), fields)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_hold_counts_only_if_it_came_between_the_scrapes() {
+        let page = |counts: [u32; 3], longest_s: f64| {
+            let bucket = |(le, n): (&str, u32)| format!("folkmoot_replica_lock_seconds_bucket{{le=\"{le}\"}} {n}\n");
+            let buckets = String::from_iter(["0.004", "0.025", "+Inf"].into_iter().zip(counts).map(bucket));
+            Scrape(format!("{buckets}folkmoot_replica_lock_longest_seconds {longest_s}\n"))
+        };
+        let before = page([5, 6, 6], 0.02);
+        assert_eq!(longest_hold_s(&before, &page([9, 10, 10], 0.02)), Some(0.004));
+        assert_eq!(longest_hold_s(&before, &page([9, 10, 11], 0.4)), Some(0.4));
+    }
 }

@@ -9,15 +9,18 @@ use folkmoot_lab::processes::Plan;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 
-use super::targets::{self, Row, row};
+use super::targets::{self, Row, row, row_by_ids};
 use super::{alone, cluster, metrics, recovery};
+use crate::client::Ids;
 use crate::measurement::Target::{AtLeast, AtMost};
+use crate::measurement::median;
 use crate::page::Page;
 use crate::run::{Run, RunArgs};
+use crate::scratch::settle;
 
 /// Measure the main figures, and show each beside its goal.
 ///
-/// The nodes have the default settings. The command writes headline.md. It takes about three minutes, and needs a quiet
+/// The nodes have the default settings. The command writes headline.md. It takes about six minutes, and needs a quiet
 /// machine. A missed goal does not change the exit code.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
@@ -38,14 +41,15 @@ pub(super) struct Sizes {
     pub samples: usize,
     /// The time for one rate.
     pub length: Duration,
-    pub total_losses: usize,
+    /// A rate is the median of this many rounds. The recovery is the worst of as many.
+    pub rounds: u32,
 }
 
 impl Sizes {
     const FULL: Self =
-        Self { contested: 10_000, documents: 100_000, samples: 500, length: Duration::from_secs(10), total_losses: 3 };
+        Self { contested: 10_000, documents: 100_000, samples: 500, length: Duration::from_secs(10), rounds: 3 };
     const TINY: Self =
-        Self { contested: 20, documents: 100, samples: 5, length: Duration::from_millis(200), total_losses: 1 };
+        Self { contested: 20, documents: 100, samples: 5, length: Duration::from_millis(200), rounds: 1 };
 }
 
 pub async fn headline(args: &HeadlineArgs, output: Output) -> Result<(), Error> {
@@ -67,30 +71,35 @@ async fn measure(run: &Run, sizes: Sizes, rows: &mut Vec<Row>) {
     let vote = run.keep("the votes", cluster::vote_ms(&three, sizes).await);
     let notification = run.keep("the notifications", cluster::notification_ms(&three, sizes).await);
     let partial = run.keep("the partial updates", cluster::saved_by_patches(&three, sizes).await);
-    run.say("conflicts and merges…");
-    let [detected, resolved] = each(run.keep("the conflicts", cluster::conflicts(&three, sizes).await));
-    let merged = run.keep("the merges", cluster::merges(&three, sizes).await);
     run.say("checkpoints…");
     let compression = run.keep("the compression", cluster::saved_by_compression(&three, sizes).await);
     let checkpoints = run.keep("the checkpoints", cluster::checkpoints(&three, sizes).await);
     run.keep("three nodes", three.stop().await);
+    run.say("conflicts and merges…");
+    let heals =
+        by_ids(sizes, async |turn: String, ids: Ids| heal(run, sizes, &format!("heal-{turn}"), ids).await).await;
+    let [detected, resolved, hold, merged] = each_by_ids(run.keep("the conflicts and merges", heals));
     run.say("the loss of all hosts…");
     let [outage, lost] = each(run.keep("the recovery", recovery::worst(run, sizes).await));
     run.say("one node…");
     let cached = run.keep("the cached reads", alone::cached_reads(run, sizes).await);
-    let batched = run.keep("the batches", alone::batched_writes(run, sizes).await);
+    let batches = by_ids(sizes, async |turn: String, ids: Ids| {
+        alone::batched_writes(run, sizes, &format!("batches-{turn}"), ids).await.map(|rate| [rate])
+    });
+    let [batched] = each_by_ids(run.keep("the batches", batches.await));
     let metrics = run.keep("the metrics", metrics::share(run, sizes.documents as u64, sizes.length / 2).await);
     rows.extend([
-        row("conflicts detected", detected, "/s", AtLeast(10_000.0)),
-        row("conflicts resolved", resolved, "/s", AtLeast(1_000.0)),
-        row("CRDT merges", merged, "/s", AtLeast(5_000.0)),
+        row_by_ids("conflicts detected", detected, "/s", AtLeast(10_000.0)),
+        row_by_ids("conflicts resolved", resolved, "/s", AtLeast(1_000.0)),
+        row_by_ids("longest hold of the lock in a heal", hold, "ms", AtMost(10.0)),
+        row_by_ids("CRDT merges", merged, "/s", AtLeast(5_000.0)),
         row("a vote", vote, "ms", AtMost(100.0)),
         row("a notification", notification, "ms", AtMost(100.0)),
         row("checkpoints", checkpoints, "/s", AtLeast(100.0)),
         row("recovery", outage, "s", AtMost(30.0)),
         row("writes lost with all hosts", lost, "s", AtMost(1.0)),
         row("cached reads", cached, "/s", AtLeast(100_000.0)),
-        row("batched writes", batched, "/s", AtLeast(50_000.0)),
+        row_by_ids("batched writes", batched, "/s", AtLeast(50_000.0)),
         row("saved by compression", compression, "%", AtLeast(50.0)),
         row("saved by partial updates", partial, "%", AtLeast(80.0)),
         row("processor time of an idle node", processor, "% of a core", AtMost(2.0)),
@@ -103,6 +112,36 @@ fn each<const N: usize>(figures: Option<[f64; N]>) -> [Option<f64>; N] {
     figures.map_or([None; N], |figures| figures.map(Some))
 }
 
+/// The medians of `N` figures, each with random and with ascending ids. The two kinds take turns. `measure` gets a new
+/// name for each turn.
+async fn by_ids<const N: usize>(
+    sizes: Sizes,
+    measure: impl AsyncFn(String, Ids) -> Result<[f64; N], Error>,
+) -> Result<[[f64; 2]; N], Error> {
+    let mut rounds = [Vec::new(), Vec::new()];
+    for round in 0..sizes.rounds {
+        for (ids, figures) in [Ids::Random, Ids::Ascending].into_iter().zip(&mut rounds) {
+            figures.push(measure(format!("{ids:?}-{round}"), ids).await?);
+        }
+    }
+    let of = |figures: &Vec<[f64; N]>, index: usize| median(figures.iter().map(|round| round[index]).collect());
+    Ok(std::array::from_fn(|index| rounds.each_ref().map(|figures| of(figures, index))))
+}
+
+fn each_by_ids<const N: usize>(figures: Option<[[f64; 2]; N]>) -> [[Option<f64>; 2]; N] {
+    figures.map_or([[None; 2]; N], |figures| figures.map(|pair| pair.map(Some)))
+}
+
+/// The figures of [`cluster::conflicts`], and then that of [`cluster::merges`], on three new nodes.
+async fn heal(run: &Run, sizes: Sizes, name: &str, ids: Ids) -> Result<[f64; 4], Error> {
+    let three = start(run, name, 3, &[]).await?;
+    settle();
+    let [detected, resolved, hold] = cluster::conflicts(&three, sizes, ids).await?;
+    let merged = cluster::merges(&three, sizes, ids).await?;
+    three.stop().await?;
+    Ok([detected, resolved, hold, merged])
+}
+
 /// Starts a cluster with the default settings and these flags, and waits for its voters.
 pub(super) async fn start(run: &Run, name: &str, nodes: usize, flags: &[String]) -> Result<Driver, Error> {
     let (names, dir) = ((0..nodes).map(node_name).collect(), directory(Some(run.dir().join(name)))?.0);
@@ -112,12 +151,18 @@ pub(super) async fn start(run: &Run, name: &str, nodes: usize, flags: &[String])
     Ok(cluster)
 }
 
-fn explain(page: &mut Page, Sizes { contested, documents, samples, total_losses, .. }: Sizes) {
-    page.paragraph("Unless a line says otherwise, a client sends requests over HTTP to three nodes on loopback.");
+fn explain(page: &mut Page, Sizes { contested, documents, samples, rounds, .. }: Sizes) {
+    page.paragraph(&format!(
+        "Unless a line says otherwise, a client sends requests over HTTP to three nodes on loopback. Each rate, and \
+         the hold of the lock, is the median of {rounds} rounds. Conflicts, merges and batches use random ids. Up to \
+         version 0.3 they used ascending ids, so the last column has that figure too."
+    ));
     page.list(&[
         format!(
             "**Conflicts.** Both sides of a partition write {contested} documents. The time begins with the heal, and \
-             ends when a node has listed all conflicts. Then 64 clients resolve them, each with a request of its own."
+             ends when a node has listed all conflicts. Then 64 clients resolve them, each with a request of its own. \
+             **The hold of the lock** is the longest on any node until the conflicts are listed. If a node had a \
+             longer one before the heal, its figure is an upper bound."
         ),
         "**Merges.** Both sides increment as many counters. The time ends when all nodes are equal.".to_owned(),
         format!(
@@ -131,7 +176,7 @@ fn explain(page: &mut Page, Sizes { contested, documents, samples, total_losses,
         format!(
             "**Recovery.** Three nodes with {documents} documents ship to a directory, and are killed during writes. \
              The time ends when a restored node has taken a write. The loss is the age of the oldest lost write. Both \
-             are the worst of {total_losses}."
+             are the worst of {rounds}."
         ),
         "**Cached reads** are hits in the cache of an embedded node, on one thread. **Batched writes** create \
          documents of 100 bytes on a single node, from 8 clients."

@@ -11,15 +11,15 @@ use folkmoot_core::engine::timing::Timing;
 use folkmoot_lab::cluster::directory;
 use folkmoot_lab::driver::{Driver, Fault, NodeInfo};
 use folkmoot_lab::processes::{self, Plan};
-use folkmoot_node::monitoring::scrape::Scrape;
 use folkmoot_node::runtime::metrics::Metrics;
 use folkmoot_terminal::exit::Error;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
 
-use crate::client::{Protocol, Server};
+use crate::client::{Ids, Protocol, Server};
 use crate::run::Run;
+use crate::systems::scrape;
 
 const CLIENTS: usize = 64;
 const WRITES_PER_BATCH: u64 = 500;
@@ -52,11 +52,12 @@ pub async fn share(run: &Run, documents: u64, span: Duration) -> Result<f64, Err
 /// The processor time of a write in seconds, and the number of times that it takes the replica's lock.
 async fn cost_of_write(node: &NodeInfo, span: Duration) -> Result<(f64, f64), Error> {
     let locks = async || {
-        let scrape = Scrape(String::from_utf8_lossy(&node.client.get("/metrics").await?.body).into_owned());
-        let count = scrape.sum("folkmoot_replica_lock_seconds_count", []);
+        let count = scrape(&node.client).await?.sum("folkmoot_replica_lock_seconds_count", []);
         count.ok_or_else(|| Error::Failed("the node does not report the uses of its lock".to_owned()))
     };
     let mut server = Server::new(Protocol::Folkmoot, &node.ready.api);
+    // Short ids make a write cheaper, and the share of the metrics larger.
+    server.ids = Ids::Ascending;
     let (locks_before, before_s) = (locks().await?, processor_s(node)?);
     let writes = server.load(CLIENTS, span).await?.0.len() as f64;
     Ok(((processor_s(node)? - before_s) / writes, (locks().await? - locks_before) / writes))

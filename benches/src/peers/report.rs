@@ -37,9 +37,9 @@ impl Report {
         page.paragraph(&format!(
             "All nodes and the client share the cores and one disk, and talk over loopback. The same client code sends \
              all requests to the leader or to the first node. Each client waits for its answer before it sends again. \
-             The systems take turns of {turn_ms} ms on {keys} keys. Each time and each rate of a comparison is the \
-             median of {rounds} rounds. Folkmoot gets JSON over HTTP. Redis and the key-value store of NATS JetStream \
-             get their own protocols."
+             The systems take turns of {turn_ms} ms on {keys} random keys. Each time and each rate of a comparison is \
+             the median of {rounds} rounds. Folkmoot gets JSON over HTTP. Redis and the key-value store of NATS \
+             JetStream get their own protocols."
         ));
         page.list(&CAVEATS.map(String::from));
         page.list(&self.left_out);

@@ -13,6 +13,7 @@ use super::sync;
 use crate::client::{KEYS, Protocol, Server};
 use crate::measurement::median;
 use crate::run::Run;
+use crate::scratch::settle;
 use crate::systems::Servers;
 
 #[derive(Debug, Clone, Copy, Default, Serialize)]
@@ -75,6 +76,7 @@ pub async fn start(run: &Run, systems: &[Protocol], part: &str, nodes: usize, ke
         Ok(servers)
     };
     let started = join_all(systems.iter().map(start)).await;
+    settle();
     systems.iter().zip(started).filter_map(|(system, it)| run.keep(&format!("{part}, {}", system.name()), it)).collect()
 }
 

@@ -14,7 +14,8 @@ pub fn append(dir: &Path, len: usize, samples: u64) -> Result<Vec<Duration>, Err
 }
 
 fn measure(path: &Path, bytes: &[u8], samples: u64) -> io::Result<Vec<Duration>> {
-    let mut file = File::create(path)?;
+    // The file stays until the end of the run, because freeing its blocks would delay the next turn.
+    let mut file = File::options().create(true).append(true).open(path)?;
     file.sync_all()?;
     let mut times = Vec::new();
     for _ in 0..samples {
@@ -23,6 +24,5 @@ fn measure(path: &Path, bytes: &[u8], samples: u64) -> io::Result<Vec<Duration>>
         file.sync_data()?;
         times.push(before.elapsed());
     }
-    std::fs::remove_file(path)?;
     Ok(times)
 }

@@ -7,4 +7,4 @@ mod nats;
 mod redis;
 mod servers;
 
-pub use servers::{FIRST_KEY, Servers, metric, version};
+pub use servers::{FIRST_KEY, Servers, metric, scrape, version};

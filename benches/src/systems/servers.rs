@@ -8,6 +8,7 @@ use folkmoot_client::Client;
 use folkmoot_lab::cluster::directory;
 use folkmoot_lab::driver::{Driver, Fault, NodeInfo};
 use folkmoot_lab::processes::{Plan, wait_for_voters};
+use folkmoot_node::monitoring::scrape::Scrape;
 use folkmoot_terminal::exit::Error;
 use tokio::process::{Child, Command};
 
@@ -15,7 +16,7 @@ use super::{etcd, nats, redis};
 use crate::client::{Protocol, Server};
 
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The keys of [`Servers::creator`] count from this number, so they all have the same length.
+/// The keys of [`Servers::creator`] count from this number, so even ascending ones all have the same length.
 pub const FIRST_KEY: u64 = 1_000_000_000;
 
 /// One node, or a cluster. The processes are killed when this value is dropped.
@@ -81,6 +82,11 @@ impl Servers {
         self.nodes.iter().flat_map(Driver::clients).collect()
     }
 
+    /// Fails if the system is not Folkmoot.
+    pub fn driver(&self) -> Result<&Driver, Error> {
+        self.nodes.as_ref().ok_or_else(|| Error::Failed(format!("{} has no nodes of Folkmoot", self.system.name())))
+    }
+
     fn process_ids(&self) -> Result<Vec<u32>, Error> {
         let nodes = self.nodes.iter().flat_map(Driver::nodes).map(|node| node.pid);
         self.children.iter().map(Child::id).chain(nodes).collect::<Option<_>>().ok_or_else(|| self.ended())
@@ -127,11 +133,13 @@ pub async fn version(system: Protocol) -> Result<String, String> {
     version.map(str::to_owned).ok_or_else(|| left_out(format!("`{program} --version` prints no version")))
 }
 
+pub async fn scrape(node: &Client) -> Result<Scrape, Error> {
+    Ok(Scrape(String::from_utf8_lossy(&node.get("/metrics").await?.body).into_owned()))
+}
+
 /// The value of a metric without labels.
 pub async fn metric(node: &Client, name: &str) -> Result<f64, Error> {
-    let page = node.get("/metrics").await?;
-    let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
-    let value = String::from_utf8_lossy(&page.body).lines().find_map(value);
+    let value = scrape(node).await?.sum(name, []);
     value.ok_or_else(|| Error::Failed(format!("the node has no metric {name}: measure a newer program")))
 }
 

@@ -68,6 +68,11 @@ async fn an_interrupted_run_keeps_the_earlier_page() {
 async fn the_headline_has_a_figure_for_each_goal() {
     let dir = tempfile::tempdir().unwrap();
     let rows = bench("headline", dir.path(), &[]).await.json()["results"].take();
-    assert_eq!(rows.as_array().unwrap().iter().filter(|row| row["value"].is_number()).count(), 15, "{rows}");
+    assert_eq!(rows.as_array().unwrap().iter().filter(|row| row["value"].is_number()).count(), 16, "{rows}");
+    assert_eq!(
+        rows.as_array().unwrap().iter().filter(|row| row["with_ascending_ids"].is_number()).count(),
+        5,
+        "{rows}"
+    );
     assert!(page(dir.path(), "headline", 0).contains("| a vote | "));
 }

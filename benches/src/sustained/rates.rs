@@ -1,0 +1,87 @@
+//! Compares the highest rates, and the latencies at one rate. The systems take turns, so that noise affects all alike.
+
+use std::time::Duration;
+
+use folkmoot_terminal::exit::Error;
+
+use super::command::{Bench, CLIENTS};
+use crate::client::{Ids, Protocol};
+use crate::measurement::{Measurement, Target};
+
+/// The latencies are compared at this share of the lower rate.
+const LOAD: f64 = 0.8;
+
+/// One way to write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Entry {
+    name: &'static str,
+    system: Protocol,
+    ids: Ids,
+    shares_client: bool,
+}
+
+const SEPARATE: Entry =
+    Entry { name: "Folkmoot, separate requests", system: Protocol::Folkmoot, ids: Ids::Random, shares_client: false };
+const SHARED: Entry = Entry { name: "Folkmoot, one client", shares_client: true, ..SEPARATE };
+const ASCENDING: Entry = Entry { name: "Folkmoot, separate requests, ascending ids", ids: Ids::Ascending, ..SEPARATE };
+const ETCD: Entry = Entry { name: "etcd, one connection", system: Protocol::Etcd, ..SEPARATE };
+const REDIS: Entry = Entry { name: "Redis", system: Protocol::Redis, ..SEPARATE };
+
+/// The medians of all rounds.
+struct Speed {
+    entry: Entry,
+    rate: Measurement,
+    latency: Measurement,
+}
+
+pub async fn measure(bench: &Bench<'_>, figures: &mut Vec<Measurement>) -> Result<(), Error> {
+    let highest = take_turns(bench, &[SEPARATE, ETCD, SHARED, REDIS, ASCENDING], None).await?;
+    figures.extend(highest.iter().flat_map(|speed| [speed.rate.clone(), speed.latency.clone()]));
+    let of_rates = |ours, theirs| ratio("writes", &highest, [ours, theirs], |speed| Some(speed.rate.value));
+    figures.extend(of_rates(SEPARATE, ETCD).map(|it| it.with_target(Target::AtLeast(1.3))));
+    figures.extend(of_rates(SHARED, ETCD).map(|it| it.with_target(Target::AtLeast(2.5))));
+    figures.extend(of_rates(SEPARATE, REDIS));
+
+    let compared = [SEPARATE, ETCD];
+    let rates = highest.iter().filter(|speed| compared.contains(&speed.entry)).map(|speed| speed.rate.value);
+    let even = take_turns(bench, &compared, Some(LOAD * rates.fold(f64::MAX, f64::min))).await?;
+    figures.extend(even.iter().map(|speed| speed.latency.clone()));
+    let tail = ratio("99th percentile at the same rate", &even, compared, |speed| speed.latency.p99);
+    figures.extend(tail.map(|it| it.with_target(Target::AtMost(0.25))));
+    Ok(())
+}
+
+/// Without a `rate`, the clients write as fast as they can.
+async fn take_turns(bench: &Bench<'_>, entries: &[Entry], rate: Option<f64>) -> Result<Vec<Speed>, Error> {
+    let entries = Vec::from_iter(entries.iter().copied().filter(|entry| bench.systems.contains(&entry.system)));
+    let at = rate.map_or("at this rate".to_owned(), |rate| format!("at {rate:.0} writes per second"));
+    let mut turns = vec![(Vec::new(), Vec::new()); entries.len()];
+    for round in 0..bench.args.rounds as usize {
+        // Each round begins with another entry.
+        for index in (0..entries.len()).map(|turn| (round + turn) % entries.len()) {
+            let Entry { name, system, ids, shares_client } = entries[index];
+            let servers = bench.start(system).await?;
+            let mut client = servers.creator();
+            (client.ids, client.shares_client, client.rate) = (ids, shares_client, rate);
+            let (times, took) = client.load(CLIENTS, Duration::from_secs_f64(bench.args.seconds)).await?;
+            // A system that went on running would do its postponed work in the turn of another one.
+            servers.kill().await;
+            let writes = Measurement::rate(format!("{name}: writes"), times.len() as u64, took);
+            let latency = Measurement::times(format!("{name}: latency {at}"), &times);
+            let (per_s, p99) = (writes.value, latency.p99.unwrap_or_default());
+            bench.output.say(format!("round {}: {name}: {per_s:.0} writes per second, p99 {p99:.1} ms", round + 1));
+            turns[index].0.push(writes);
+            turns[index].1.push(latency);
+        }
+    }
+    let speed = |(entry, (rates, latencies)): (Entry, (Vec<Measurement>, Vec<Measurement>))| {
+        Some(Speed { entry, rate: Measurement::median(&rates)?, latency: Measurement::median(&latencies)? })
+    };
+    Ok(entries.into_iter().zip(turns).filter_map(speed).collect())
+}
+
+/// The first entry's value, divided by that of the second.
+fn ratio(what: &str, speeds: &[Speed], pair: [Entry; 2], value: fn(&Speed) -> Option<f64>) -> Option<Measurement> {
+    let [ours, theirs] = pair.map(|entry| speeds.iter().find(|speed| speed.entry == entry).and_then(value));
+    Some(Measurement::once(format!("{what}: {} / {}", pair[0].name, pair[1].system.name()), ours? / theirs?, "×"))
+}
