@@ -127,7 +127,8 @@ fn a_survey_needs_a_majority_and_finds_decisions_that_this_voter_missed() {
 fn voters_send_only_the_registers_that_differ_except_to_the_previous_version() {
     let sent_bytes = |mut net: TestCluster| {
         net.settle();
-        (0..100).for_each(|n| decide_host(&mut net, 0, &format!("vms/{n}"), "ash"));
+        // These fill the first page. A voter may have another ballot for the set of voters, which is on the second.
+        (0..LISTED_MAX).for_each(|n| decide_host(&mut net, 0, &format!("vms/{n}"), "ash"));
         net.settle();
         let (before, asked) = (net.sent_bytes, net.nodes[0].replica.read_registers(net.now));
         net.carry_out(0);
@@ -136,12 +137,12 @@ fn voters_send_only_the_registers_that_differ_except_to_the_previous_version() {
             Event::Answered { id, outcome: Ok(QuorumReply::Registers(registers)) } if *id == asked => Some(registers),
             _ => None,
         });
-        assert_eq!(registers.unwrap().keys().filter(|name| name.starts_with("guard/vms/")).count(), 100);
+        assert_eq!(registers.unwrap().keys().filter(|name| name.starts_with("guard/vms/")).count(), LISTED_MAX);
         net.sent_bytes - before
     };
     // The ballot of one register has 48 bytes.
-    assert!(sent_bytes(TestCluster::new(3)) < 10 * 48);
-    assert!(sent_bytes(TestCluster::of_previous_level(3, Default::default())) > 100 * 48);
+    assert!(sent_bytes(TestCluster::new(3)) < LISTED_MAX * 48 / 10);
+    assert!(sent_bytes(TestCluster::of_previous_level(3, Default::default())) > LISTED_MAX * 48);
 }
 
 #[test]
