@@ -33,6 +33,7 @@ SAMPLES: dict[str, Any] = {
     "TARGET": ["loopback", "public"],
     "URL#MODEL": "http://127.0.0.1:4321/v1#sample",
     "sled|redb|memory": "redb",
+    "text|json": "json",
 }
 # The methods of Rust's `Builder` that take a setting under another name.
 BUILDER = {
@@ -47,7 +48,7 @@ BUILDER = {
     "pre_shared_key": "psk",
 }
 # An embedded node has no servers and no log of its own.
-NOT_EMBEDDED = "api api_names socket dns dns_domain consul_api tls_cert tls_key log"
+NOT_EMBEDDED = "api api_names socket dns dns_domain consul_api tls_cert tls_key log log_format"
 
 
 @pytest.fixture(scope="module")
