@@ -238,7 +238,8 @@ impl HistoryThread {
                 continue;
             }
             let space = node.watchdog.watch(Operation::History, 0, || node.disk_budget.space());
-            relief.step(node, space.is_some_and(|space| space.spare_bytes < 0));
+            let is_short = space.is_some_and(|space| space.spare_bytes < 0);
+            relief.step(node, is_short);
             if let Some(upkeep) = &mut self.upkeep {
                 upkeep.space = space.filter(|_| self.files.is_some());
                 upkeep.is_disk_full = node.disk_is_full.load(Ordering::Relaxed);
@@ -259,12 +260,11 @@ impl HistoryThread {
                 node.effects.history.check_health(node, upkeep);
                 node.disk_budget.expect_base(upkeep.base_bytes);
                 // After a failure of the store, a base would wait for its commit for ever.
-                if (upkeep.is_shrinking || upkeep.is_behind) && node.trouble.lock().is_none() {
+                if (upkeep.is_shrinking || upkeep.is_behind && !is_short) && node.trouble.lock().is_none() {
                     due = Instant::now() + URGENT_TICK;
                     continue;
                 }
             }
-            let is_short = space.is_some_and(|space| space.spare_bytes < 0);
             node.disk_budget.shortage.send_replace(is_short);
             let before = std::mem::replace(&mut activity, node.activity());
             if before != activity || is_short || node.effects.history.health.lock().failure.is_some() {

@@ -32,6 +32,9 @@ const COMPACTION_FACTOR: u64 = 4;
 /// A larger flush counts as this size. It comes from a catch-up, and the next flush must not wait for long.
 const COUNTED_BYTES_MAX: usize = 64 << 20;
 
+/// A conversion pauses unless the disk has this much to spare. Each of its steps needs far less.
+const CONVERSION_SPARE_BYTES: i64 = 64 << 20;
+
 /// A queue has at most one job, because the replica waits for its result.
 struct Job<T> {
     ticket: Ticket,
@@ -233,8 +236,9 @@ fn run_flush(
         tracing::warn!(%error, "cannot delete old files of the write-ahead log; the next flush tries again");
     }
     if node.disk_budget.take_shrink(flush.keep_from) {
-        let live_bytes = flush.state_bytes;
-        match node.watchdog.watch(Operation::Flush, live_bytes, || store.shrink(live_bytes as u64)) {
+        // It first compacts the store, and so may read the whole file.
+        let (live_bytes, read_bytes) = (flush.state_bytes as u64, store.file_bytes() as usize);
+        match node.watchdog.watch(Operation::Flush, read_bytes, || store.shrink(live_bytes)) {
             Ok(()) => node.disk_budget.shrunk.send_replace(()),
             Err(error) => tracing::warn!(%error, "cannot make the files of the store smaller"),
         }
@@ -258,13 +262,16 @@ fn tidy(
                 received => next = received.ok(),
             }
         }
-        if node.is_stopping() || next.is_some() && steps_owed == 0 {
+        // The file grows before a compaction frees anything, and the reserve of a full disk is for deletions.
+        if node.is_stopping() || node.disk_is_full.load(Ordering::Relaxed) || next.is_some() && steps_owed == 0 {
             return next;
         }
-        let (started, is_short) = (Instant::now(), *node.disk_budget.shortage.borrow());
-        // A conversion needs space, and only saves time.
+        let started = Instant::now();
+        // A conversion only saves time, so no history or checkpoint may have to make room for it.
+        let has_room = || node.disk_budget.space().is_none_or(|space| space.spare_bytes > CONVERSION_SPARE_BYTES);
         let step = || -> Result<bool, StoreError> {
-            Ok(store.compact(flushed.state_bytes as u64)? || !is_short && store.convert()?)
+            Ok(store.compact(flushed.state_bytes as u64)?
+                || store.has_loose_cells() && has_room() && store.convert()?)
         };
         let stepped = node.watchdog.watch(Operation::Flush, flushed.state_bytes.min(COUNTED_BYTES_MAX), step);
         node.effects.disk.uncompacted_bytes.store(store.uncompacted_bytes(), Ordering::Relaxed);

@@ -180,11 +180,15 @@ impl Store {
         self.write(self.flatten(&rows, &mut run)?)
     }
 
+    /// The size of the file with the records, or 0 if there is none.
+    pub fn file_bytes(&self) -> u64 {
+        self.records_file.as_ref().and_then(|(file, _)| file.metadata().ok()).map_or(0, |it| it.len())
+    }
+
     /// Rewrites the files if they are mostly empty. `live_bytes` is the approximate size of the records. A crash in
     /// between loses nothing.
     pub fn shrink(&mut self, live_bytes: u64) -> Result<(), StoreError> {
-        let file_bytes = self.records_file.as_ref().and_then(|(file, _)| file.metadata().ok()).map_or(0, |it| it.len());
-        if file_bytes <= EMPTY_BYTES + GROWTH_MAX * live_bytes {
+        if self.file_bytes() <= EMPTY_BYTES + GROWTH_MAX * live_bytes {
             return Ok(());
         }
         while self.compact(live_bytes)? {}
@@ -197,7 +201,7 @@ impl Store {
 
     /// Turns rows into the records of the backend. [`Store::arrange`] gives their order, and `run`.
     fn flatten(&self, rows: &[RowRef<'_>], run: &mut Option<RunWriter>) -> Result<FlatWrites, StoreError> {
-        let (mut writes, has_loose_cells) = (FlatWrites::new(), self.has_records(Tree::Cells));
+        let (mut writes, has_loose_cells) = (FlatWrites::new(), self.has_loose_cells());
         for row in rows {
             let (tree, key, mut value) = (row.tree(), row.key(), row.value());
             if key.len() > KEY_BYTES_MAX {

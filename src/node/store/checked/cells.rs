@@ -62,10 +62,15 @@ impl Store {
         self.runs.compaction.as_ref().map_or(0, |(compaction, _)| compaction.unread_bytes())
     }
 
+    /// True if rows are left that [`Store::convert`] would move.
+    pub fn has_loose_cells(&self) -> bool {
+        self.has_records(Tree::Cells)
+    }
+
     /// Moves some loose rows into a run, in one atomic batch. Returns false if none is left, or if the store still has
     /// the format of an older version.
     pub fn convert(&mut self) -> Result<bool, StoreError> {
-        if self.redo_end.is_some() || !self.has_records(Tree::Cells) || !self.uses_runs() {
+        if self.redo_end.is_some() || !self.has_loose_cells() || !self.uses_runs() {
             return Ok(false);
         }
         self.prepare(0)?;
@@ -77,7 +82,7 @@ impl Store {
             if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         self.apply(&batch)?;
-        if !self.has_records(Tree::Cells) {
+        if !self.has_loose_cells() {
             tracing::info!("the store has been converted to the layout of this version");
         }
         Ok(true)
