@@ -166,7 +166,11 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
             let document = document.map(|document| document.to_string());
             let mut table =
                 Table::new(["DOCUMENT", "FIELD", "VALUE", "RULE", "OUTCOME", "CURRENT VALUE", "DOT"]).wrap(&[2, 5]);
-            for item in conflicts.ledger(document, limit).await?.items {
+            let ledger = conflicts.ledger(document, limit).await?;
+            if ledger.behind {
+                output.say("the node is still checking for conflicts, so values may be missing: ask again later");
+            }
+            for item in ledger.items {
                 let (value, now) = (brief(&item.value), brief(&item.now));
                 let cells = [&item.document, &item.field, &value, &item.rule, &item.outcome, &now, &item.dot];
                 output.row(&mut table, &item, cells)?;

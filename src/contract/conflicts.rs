@@ -200,6 +200,9 @@ pub struct Ledger {
     pub items: Vec<LedgerItem>,
     /// The cursor for the next page, if there is one.
     pub next: Option<u64>,
+    /// True if the node has not recorded all values yet, for example after a large heal: ask again.
+    #[serde(default)]
+    pub behind: bool,
 }
 
 impl From<conflict::Conflict> for Conflict {

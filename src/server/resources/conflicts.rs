@@ -186,11 +186,11 @@ async fn ledger(req: ApiRequest) -> HandlerResult {
     let (document, limit) = (req.params.text(&DOCUMENT), req.params.limit());
     document.map_or(Ok(()), |document| req.caller.check_document(document))?;
     let wanted = |name: &str| document.map_or_else(|| req.caller.has_document(name), |document| name == document);
-    req.node.conflicts().wait_until_current(DETECTION_WAIT).await;
+    let behind = !req.node.conflicts().wait_until_current(DETECTION_WAIT).await;
     let mut items = ledger_of(req.node.data(), wanted, req.params.integer(&BEFORE), limit + 1);
     let next = (items.len() > limit).then(|| items[limit - 1].number);
     items.truncate(limit);
-    Ok(answer(&req.clock_now(), &folkmoot_contract::Ledger { items, next }))
+    Ok(answer(&req.clock_now(), &folkmoot_contract::Ledger { items, next, behind }))
 }
 
 impl From<ResolveError> for Problem {
