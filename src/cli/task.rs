@@ -237,6 +237,7 @@ fn cells(task: &Task) -> [String; 7] {
     let (state, attempt) = (task.state.name(), format!("{}/{}", task.attempt, task.max_attempts));
     let [worker, error] = [&task.worker, &task.error].map(|text| text.as_deref().unwrap_or_default());
     let note = match task.blocked_by.as_slice() {
+        _ if task.cancel && !task.state.is_finished() => "being cancelled".to_owned(),
         [] => shared_args::lease(task.lease).to_owned(),
         blockers => format!("blocked by {}", Blocker::summary(blockers)),
     };
