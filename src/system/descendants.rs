@@ -13,6 +13,8 @@ use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, UpdateKind};
 use crate::IS_PORTABLE;
 use crate::process::{Process, after_name, is_zombie, table};
 
+const LISTINGS_MAX: usize = 5;
+
 /// The descendants of this process, including the orphans of a command. Call [`adopt_orphans`] before it starts.
 #[derive(Debug, Default)]
 pub struct Descendants {
@@ -60,8 +62,19 @@ impl Descendants {
         IS_PORTABLE && self.signal(&[])
     }
 
+    /// Notes the present descendants, so that they are found even after their parents have ended. Returns false if the
+    /// system does not need this.
+    pub fn remember(&mut self) -> bool {
+        if IS_PORTABLE {
+            self.find();
+        }
+        IS_PORTABLE
+    }
+
     fn find(&mut self) -> Vec<Entry> {
-        let (all, own) = (entries(), getpid().as_raw_pid());
+        let own = getpid().as_raw_pid();
+        // The list of macOS is empty if many processes start while it is read. That must not count as their end.
+        let all = (0..LISTINGS_MAX).map(|_| entries()).find(|all| !all.is_empty()).unwrap_or_default();
         let is_known = |entry: &Entry| self.seen.contains(&(entry.id, entry.start_s)) || self.is_in_group(entry.id);
         let belongs = |entry: &Entry| entry.parent == own || IS_PORTABLE && is_known(entry);
         let members = BTreeSet::from_iter(all.iter().filter(|entry| belongs(entry)).map(|entry| entry.id));

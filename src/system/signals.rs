@@ -3,7 +3,8 @@
 use std::fs::File;
 use std::process::Command;
 
-use rustix::process::{Signal, getpgrp};
+use rustix::io::Errno;
+use rustix::process::Signal;
 
 use crate::IS_PORTABLE;
 use crate::process::{Process, word_in};
@@ -34,7 +35,12 @@ pub fn has_terminal() -> bool {
 
 /// True if Ctrl-C in the terminal reaches the process group of this process.
 pub fn is_in_foreground() -> bool {
-    File::open("/dev/tty").is_ok_and(|terminal| rustix::termios::tcgetpgrp(terminal) == Ok(getpgrp()))
+    // A group outside our PID namespace has the id 0, which rustix cannot return.
+    let own = nix::unistd::getpgrp().as_raw();
+    File::open("/dev/tty").is_ok_and(|terminal| match rustix::termios::tcgetpgrp(terminal) {
+        Ok(group) => group.as_raw_pid() == own,
+        Err(error) => error == Errno::OPNOTSUPP && own == 0,
+    })
 }
 
 /// The lowest bit of the mask is signal 1.

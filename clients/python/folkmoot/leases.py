@@ -221,5 +221,5 @@ def now() -> float:
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     # On macOS, `time.monotonic` stops during a suspend, but this clock does not.
     if sys.platform == "darwin":
-        return time.clock_gettime(time.CLOCK_MONOTONIC)
+        return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)
     return time.monotonic()

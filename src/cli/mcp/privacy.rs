@@ -35,10 +35,15 @@ pub(super) fn check_working_dir() -> Result<(), Error> {
 /// does not tell who listens on the default port, only the socket is trusted.
 pub(super) fn local_client(api: &ApiArg) -> Result<Client, Error> {
     let is_trusted = |user: &Option<u32>| [Some(0), Some(geteuid().as_raw())].contains(user);
-    if local::means_service() || users_of_port(API_PORT_DEFAULT).iter().all(is_trusted) {
+    let users = users_of_port(API_PORT_DEFAULT);
+    // A stranger could take a free port at any moment, so the socket comes first then.
+    if local::means_service() || !users.is_empty() && users.iter().all(is_trusted) {
         return api.client();
     }
     let Some(socket) = local::node()?.socket else {
+        if users.is_empty() {
+            return api.client();
+        }
         return Err(Error::Usage(format!(
             "the port {API_PORT_DEFAULT} may belong to another user, and the socket of your node is off. Remove the \
              setting `socket`, or name a node with --api"

@@ -28,6 +28,8 @@ pub const FENCING_TOKEN: &str = "FOLKMOOT_FENCING_TOKEN";
 pub const NAME: &str = "lease-guard";
 /// The pause between two rounds of SIGKILL. A process may have started another one during the last round.
 pub const KILL_AGAIN: Duration = Duration::from_millis(50);
+/// Without a subreaper or a process group, the guard finds only the orphans that it has seen with their parents.
+const REMEMBER_EVERY: Duration = Duration::from_millis(250);
 /// The deadline of a command that has none.
 pub const NEVER: Duration = Duration::from_millis(u64::MAX);
 /// After the end of the command, a holder that works ends the guard within this time.
@@ -83,7 +85,16 @@ async fn run(args: GuardArgs) -> io::Result<()> {
             holder.send(&Report::Started(command.as_raw_pid())).await;
             let mut all = Descendants::default();
             all.follow(command);
-            let guard = Guard { command, all, stop_at, grace, ended: None, kill_at: None, is_stopped: false };
+            let guard = Guard {
+                command,
+                all,
+                has_group: !args.terminal,
+                stop_at,
+                grace,
+                ended: None,
+                kill_at: None,
+                is_stopped: false,
+            };
             guard.watch(&mut holder, children).await
         }
         Err(ending) => Report::Ended { ending, had_leftovers: false },
@@ -115,6 +126,8 @@ fn start(words: &[OsString], uses_terminal: bool, stdin: OwnedFd) -> Result<Pid,
 struct Guard {
     command: Pid,
     all: Descendants,
+    /// False if the command shares the process group of the holder.
+    has_group: bool,
     stop_at: Duration,
     grace: Duration,
     /// How and when the first process of the command has ended.
@@ -131,6 +144,7 @@ impl Guard {
         let mut has_holder = true;
         loop {
             let wake_at = match self.reap() {
+                true if !self.has_group && self.all.remember() => self.enforce().min(boot_time() + REMEMBER_EVERY),
                 true => self.enforce(),
                 false if self.all.has_orphans() => self.enforce().min(boot_time() + KILL_AGAIN),
                 false => break,
