@@ -17,9 +17,9 @@ use super::retry::locked;
 use super::shared::{self, Outcome, SharedRequest};
 use super::{Client, Error};
 
-/// With two requests on their way, the node applies one while its disk syncs the other. So each sender takes only its
-/// part of the callers. More senders would make the requests smaller.
-const SENDERS_MAX: usize = 2;
+/// With three requests on their way, the node applies one, its disk syncs another, and the client prepares the third. So
+/// each sender takes only its part of the callers. With 64 callers, two or four senders made 6 to 10 % fewer writes.
+const SENDERS_MAX: usize = 3;
 /// Fewer writes are not worth a further request.
 const PART_MIN: usize = 16;
 /// A sender waits this long for an answer before it takes the next writes. So a slow request holds up no other.
