@@ -21,5 +21,5 @@ const NEW_JOIN_STRING: &str = "Run `folkmoot invite` on a member with the new ke
 /// The fix if this user lacks the permission for a check.
 const AS_NODE_USER: &str = match folkmoot_system::inspection::IS_POSSIBLE {
     true => "Run the doctor as root or as the user of the node, in the container of the node if it has one",
-    false => "Run the doctor as the user of the node. The checks of its process need Linux, so make them by hand",
+    false => "Run the doctor as root or as the user of the node. The checks of its process need Linux",
 };
