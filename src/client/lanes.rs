@@ -284,7 +284,7 @@ mod tests {
     async fn slow_and_cancelled_writes_hold_up_no_other() {
         let (client, requests) = node(None).await;
         // These writes occupy all senders.
-        let mut slow = pin!(join_all((0..20).map(|_| put(&client, "slow"))));
+        let mut slow = pin!(join_all((0..SENDERS_MAX * PART_MIN).map(|_| put(&client, "slow"))));
         assert!(slow.as_mut().now_or_never().is_none());
         assert!(put(&client, "cancelled").now_or_never().is_none());
         let shared_requests = || requests.lock().iter().filter(|(_, ids)| ids.len() > 1).count();
