@@ -448,7 +448,10 @@ fn eviction_needs_a_quorum_and_the_member_returns_below_the_collection_floor() {
         refused += outcome.probes.count(Probe::EvictionRefused);
         below += u64::from(outcome.statistics.full_paths > 0);
     }
-    assert!(refused > 0 && below >= 6, "{refused} refused, {below} of 8 below the floor");
+    assert!(below >= 6, "{below} of 8 below the floor");
+    // The member that is cut off must try just before it is evicted, which few seeds bring about.
+    let refuses = |seed| run(&scenario, seed, RunOptions::default()).probes.count(Probe::EvictionRefused) > 0;
+    assert!(refused > 0 || (9..=48).any(refuses), "no eviction was refused");
     check_found("evicted-returns", Mutant::EvictedAlone, "evictions");
 }
 
