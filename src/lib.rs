@@ -1,8 +1,9 @@
-//! Folkmoot: a replicated state store for fleets.
+//! A peer-to-peer state store for fleets that have to keep working when the network does not.
 //!
-//! A `Node` stores documents on its host, and answers reads and writes without asking other nodes. The
-//! nodes exchange their changes until all have the same state. Concurrent writes are merged by the type of their field.
-//! If they cannot be merged, both values stay visible as siblings.
+//! Embed a `Node`, and your program reads and writes JSON documents on its own host, without waiting for a server.
+//! Changes spread by gossip and merge as CRDTs, so both sides of a partition carry on, and agree again when it heals.
+//! Values that cannot merge stay visible as siblings. The few things that must have a single owner, such as a lock, go
+//! to a quorum vote.
 //!
 //! ```toml
 //! [dependencies]
@@ -39,18 +40,20 @@
 //! }
 //! ```
 //!
-//! `examples/embed.rs` shows two nodes, and `examples/client.rs` shows a client. The README explains the daemon and the
-//! HTTP API. Read ARCHITECTURE.md if you want to change Folkmoot.
+//! To connect two nodes, see `examples/embed.rs`, and to use a node in another process, `examples/client.rs`. The
+//! manual in `docs/` explains the daemon and the HTTP API.
 //!
 //! # Handles
 //!
-//! A `Node` starts, stops, reads, writes and watches. Everything else has a handle, such as `node.tasks()`. A handle is
-//! cheap to create and to clone, and has one error type. The module of each handle has its types and an example. A
-//! `Client` takes the same edits and specs, and its handles for tasks, VMs and workers have the same names. It reads
-//! and writes through `documents()`, and `failover()` holds a lock or works on a queue.
+//! `Node` itself covers reading, writing and watching. For everything else you ask it for a handle, such as
+//! `node.tasks()`, which is cheap to create and to clone. Each handle has one error type, and a module with its types
+//! and an example.
 //!
-//! Build a struct of options with `..Default::default()`, or from its constructor, because it may get more fields.
-//! Some examples also use the crates `serde_json` and `futures`.
+//! A `Client` takes the same edits and specs, and has handles of the same names for tasks, VMs and workers. It reads
+//! and writes through `documents()`, and holds a lock or works on a queue through `failover()`.
+//!
+//! Structs of options may gain fields, so build them with `..Default::default()` or from their constructor. Some
+//! examples also need the crates `serde_json` and `futures`.
 //!
 //! # Features
 //!

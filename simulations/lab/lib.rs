@@ -1,4 +1,4 @@
-//! Experiments: clusters of real processes on this machine, and the simulator.
+//! The commands for experiments on one machine: local clusters, the demo, fault injection and the simulator.
 //!
 //! | | |
 //! |---|---|

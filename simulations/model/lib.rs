@@ -1,7 +1,8 @@
-//! The reference model of merges. It says what a reader may see after any set of writes of one document.
+//! The reference model of merges, which says what a reader may see after any set of writes to one document.
 //!
-//! It is written from `docs/data/merges.md`, and from the table of resolvers in `docs/data/conflicts.md`. It shares no
-//! code with the product. To change a rule, change the page first, and then the model. Never copy the product's answer.
+//! The model is a second opinion, so it shares no code with the product. It is written from `docs/data/merges.md` and
+//! from the table of resolvers in `docs/data/conflicts.md`. To change a rule, change the page first and then the model.
+//! Never copy the product's answer, or the model will repeat the product's bugs.
 //!
 //! A [`History`] keeps every write, with its time and the writes that it had seen. [`History::record`] turns a write
 //! into *facts*: the values that it names. It also notes which older facts the write ends. [`History::judge`] compares a

@@ -1,6 +1,8 @@
-//! The deterministic simulator. It runs the same [`Replica`](folkmoot_core::engine::Replica) as a real node does, but
-//! in virtual time. The simulated disks and networks fail on purpose. The simulator checks the invariants at every
-//! step.
+//! The deterministic simulator, which finds bugs that depend on timing and lets you replay them.
+//!
+//! It runs the same [`Replica`](folkmoot_core::engine::Replica) as a real node, but in virtual time, on disks and
+//! networks that fail on purpose, and checks the invariants at every step. A seed decides all that happens, so the same
+//! seed always gives the same run.
 //!
 //! ```
 //! use folkmoot_sim::{RunOptions, Scenario, report, run};

@@ -1,8 +1,8 @@
-//! The plain data that nodes and clients share: addresses, edits, conflicts, tasks, workers and the like.
+//! The plain data that nodes and clients share, such as addresses, edits, conflicts, tasks and workers.
 //!
-//! The core, the fleet and the contract all build on this crate, so a client compiles neither the engine nor the
-//! workflows. A type belongs here only if both the API and one of these layers need it. Its methods need only its data.
-//! The rules that decide a write are functions of the layers above, which re-export the types. Nothing here does I/O.
+//! This crate exists so that a client can use these types without compiling the engine or the workflows. Add a type
+//! here only if both the API and the core or the fleet need it, and give it only methods that need nothing but its own
+//! data. The rules that decide a write belong to the layers above, which re-export the types. Nothing here does I/O.
 
 #![warn(missing_docs)]
 

@@ -1,9 +1,10 @@
-//! The command line. It starts nodes, and talks to them through [`client`](folkmoot_client) like any other program.
+//! The `folkmoot` command line. It starts nodes, and talks to them through the [`client`](folkmoot_client) like any
+//! other program.
 //!
-//! Data goes to stdout and messages to stderr. The exit codes are stable, so that scripts can rely on them.
-//! [`terminal`](folkmoot_terminal) has the code for the output and for the exit codes.
+//! Scripts depend on these commands, so data goes to stdout, messages go to stderr, and the exit codes are stable.
+//! [`terminal`](folkmoot_terminal) has the code for all three.
 //!
-//! Start reading in `args`. `ask` has the parts that the commands share.
+//! Start reading in `args`, which leads to each command. What the commands share is in `ask`.
 
 mod about;
 mod advisor;

@@ -1,4 +1,4 @@
-//! A client of Folkmoot's HTTP API. It runs no node, and stores no data.
+//! A client of Folkmoot's HTTP API, for programs that use a node in another process instead of embedding one.
 //!
 //! ```toml
 //! [dependencies]
@@ -36,8 +36,9 @@
 //! | keep running while nodes fail | a [`Session`]: it queues writes, and resumes subscriptions at any node |
 //! | run under a lock, or work on a queue | [`Failover::lock`], [`Failover::work`]; for a loop of your own, [`Holding`] |
 //!
-//! Requests use HTTP. Watches and subscriptions use the WebSocket. Each variant of [`Error`] and [`SessionError`] says
-//! whether a write may have been applied. The types of the requests and answers are in `folkmoot::contract`.
+//! Requests use HTTP, while watches and subscriptions use the WebSocket. Before you repeat a failed write, look at its
+//! [`Error`] or [`SessionError`]: each variant says whether the write may have been applied. The types of the requests
+//! and answers are in `folkmoot::contract`.
 
 #![warn(missing_docs, unreachable_pub)]
 

@@ -1,7 +1,7 @@
-//! Requests and responses of the HTTP API, one file for each resource.
+//! The requests and responses of the HTTP API, with one file for each resource.
 //!
-//! The API, the client and the command line share these types, so each type is defined only once. The OpenAPI
-//! description is generated from them.
+//! The server, the client and the command line all use these types, and the OpenAPI description is generated from them,
+//! so none of the four can drift away from the others.
 
 #![warn(missing_docs)]
 

@@ -1,5 +1,10 @@
-//! The core of Folkmoot: documents, conflicts, history, replication and consensus. It does no I/O, reads no clock and
-//! draws no random numbers. Start with [`engine::Replica`]. Programs use the crate `folkmoot`.
+//! The rules of Folkmoot: how documents merge, how nodes replicate them, and how voters reach consensus.
+//!
+//! Nothing here does I/O, reads a clock or draws a random number. The caller passes in inputs and the time, and carries
+//! out the outputs. That is why a real node and the simulator can run the same code, and why a seed replays exactly.
+//!
+//! Start reading at [`engine::Replica`], or at [`crdt`] for the field types. To use Folkmoot in a program, depend on
+//! the crate `folkmoot` instead.
 
 #![warn(missing_docs)]
 

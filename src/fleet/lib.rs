@@ -1,8 +1,11 @@
-//! Typed documents of the built-in collections, and workflows of several steps. The layers below do not know these
-//! collections.
+//! What a fleet does with its documents: running VMs, handing out tasks, checking services, raising alerts and the
+//! like.
 //!
-//! Like the layers below, this layer does no I/O, reads no clock and draws no random numbers. A workflow uses its
-//! [`Host`] for all three.
+//! Each application gives types to the documents of its built-in collections. An operation of several steps, such as
+//! reserving capacity and then asking the voters for a VM, is a *workflow*. Workflows get I/O, time and random numbers
+//! only from their [`Host`], so the simulator can run them too, and crash them between two steps.
+//!
+//! Start reading in [`host`]. The background tasks that delete or take over data are in [`upkeep`].
 
 #![warn(missing_docs)]
 

@@ -1,8 +1,7 @@
-//! A node. It drives one [`Replica`](folkmoot_core::engine::Replica) with a real clock, disk and network. Programs use
-//! the replica through a [`Node`].
+//! A running node, which gives the core's [`Replica`](folkmoot_core::engine::Replica) a real clock, disk and network.
 //!
-//! [`Builder`] starts a node. [`Node`] reads, writes and watches. Each application has a handle, such as [`Tasks`], and
-//! owns its state. Start reading in `builder.rs` and `handle.rs`.
+//! A program starts a node with a [`Builder`], and then reads, writes and watches through the [`Node`]. Each
+//! application, such as [`Tasks`], is a handle that owns its state. Start reading in `builder.rs` and `handle.rs`.
 //!
 //! A folder imports only the folders in the rows below it. `fleet` and `recovery` do not import each other.
 //!
@@ -21,8 +20,8 @@
 //! The crate `folkmoot` exports these types with all their public methods, and has their examples. So an operation
 //! that only the server or the program needs is a free function, which that crate does not export.
 //!
-//! The replica has one lock. A write holds it for about a microsecond, and reads share it. No thread waits for a disk,
-//! a peer or a client while it holds the lock.
+//! All threads share the replica through one lock, which a write holds for about a microsecond and reads hold together.
+//! Never wait for a disk, a peer or a client while you hold it, because the whole node would wait with you.
 
 #![warn(missing_docs)]
 

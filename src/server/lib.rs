@@ -1,8 +1,8 @@
-//! The HTTP API of a node. [`serve`] starts it.
+//! The HTTP API of a node, which [`serve`] starts. It only translates requests: what a write means is up to the node.
 //!
-//! Each resource has a file in `resources/`. The file lists its operations as data (`operation::Operation`). The
-//! signature of a handler defines the types of the request body and of the answer. The router, the checks and
-//! `/openapi.json` are all made from these lists (`routes`), so they cannot disagree.
+//! Each resource has a file in `resources/` that lists its operations as data (`operation::Operation`), and the
+//! signature of each handler gives the types of its request and answer. The router, the checks and `/openapi.json` are
+//! all made from these lists (`routes`), so they cannot disagree. Read `resources/docs.rs` first.
 //!
 //! In `http/`, a request passes `front` (one thread for all connections) → `connection` (deadlines) → `gate`
 //! (host and size) → `caller` (token and rate) → `operation` (`permission`, parameters, the session's
@@ -12,8 +12,6 @@
 //! A connection is a `stream`: TCP with or without `tls`, or a `unix` socket. A request can turn it into a
 //! WebSocket (`socket/`). [`mcp`] offers the operations as tools for AI agents. `dns/` and `consul/` serve the
 //! instances of services, each on a port of its own.
-//!
-//! The API does not decide what a write means. The node does. Read `resources/docs.rs` first.
 
 #![warn(missing_docs)]
 

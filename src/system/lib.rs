@@ -1,7 +1,8 @@
-//! Everything that differs between Linux and macOS. No other crate asks on which system it runs, or reads `/proc`.
+//! Everything that differs between Linux and macOS, so that no other crate has to ask where it runs, or read `/proc`.
 //!
-//! Where Linux offers more than POSIX, a function has a second, *portable* version. macOS uses that one, and so does
-//! Linux with the feature `portable`. Prefer `if IS_PORTABLE` to `cfg`, because then each build checks both versions.
+//! Where Linux offers more than POSIX, a function has a second, *portable* version for macOS. The feature `portable`
+//! selects it on Linux too, which lets you test it without a Mac. Prefer `if IS_PORTABLE` to `cfg`, because every build
+//! then checks both versions.
 //!
 //! | | |
 //! |---|---|

@@ -1,4 +1,7 @@
-//! Output, exit codes and signals, which all commands share.
+//! Output, exit codes and signals, shared so that all commands behave alike in a terminal and in a script.
+//!
+//! Print through [`output`], because text from documents or peers can contain control characters. Report failures
+//! through [`exit`], whose codes scripts rely on.
 
 pub mod api;
 pub mod children;
