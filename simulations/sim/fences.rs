@@ -10,6 +10,7 @@ use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::fence::{self, FIELD, Fence, FenceState};
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{FieldsChange, FieldsOutcome, QuorumReply, QuorumResult};
+use folkmoot_core::engine::write::WriteError;
 use serde_json::json;
 
 use super::driver::Driver;
@@ -140,7 +141,13 @@ impl Driver {
         // The replica may not have reached its fence yet.
         let fence =
             |replica: &Replica| replica.fences().bars(replica.state().replica_table().slot(&replica.id())?, u64::MAX);
-        if self.world.hosts[host].replica().and_then(fence) == Some(FenceState::Discarded) {
+        // A voter can learn of the decision before it has the document. If it restarts in between, it keeps the writes,
+        // and its errors ask for another restart.
+        let asks_again = |replica: &Replica| {
+            matches!(replica.check_unfenced(), Err(WriteError::Fenced { state: FenceState::Discarded, .. }))
+        };
+        let is_due = |replica: &Replica| fence(replica) == Some(FenceState::Discarded) || asks_again(replica);
+        if self.world.hosts[host].replica().is_some_and(is_due) {
             self.stop(host, false);
             self.world.after(0, Next::Start { host });
         }
