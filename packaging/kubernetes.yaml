@@ -33,7 +33,7 @@ spec:
       containers:
         - name: folkmoot
           # Replace this with the name of the image in your registry.
-          image: localhost/folkmoot:0.3.0
+          image: localhost/folkmoot:0.4.0
           args:
             - run
             - --api=0.0.0.0:7117
