@@ -29,8 +29,8 @@ pub use self::presence::{
 pub use self::rows::{AskedClock, ClockEntry, ClockReport, Round};
 pub use self::session::{Compared, Goal, Mode, Piece, SYMBOLS_MAX};
 
-/// The newest version of the protocol. It has the messages of version 2, but its nodes need no
-/// [inquiry](super::members::inquiry).
+/// The newest version of the protocol. It adds [`Refusal::Forgotten`] and [`BallotMessage::SurveyUnlessSame`] to
+/// version 2, and its nodes need no [inquiry](super::members::inquiry).
 pub const PROTOCOL: u16 = 3;
 /// The newest version that Folkmoot 0.3 speaks.
 pub const PROTOCOL_OF_0_3: u16 = 2;

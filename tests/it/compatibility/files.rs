@@ -73,13 +73,21 @@ fn recorded_votes_name_the_holders_of_locks() {
         let durable =
             log.recover(replay.needed_from(), |first, bytes| replay.file_with(first, bytes, cipher).map(Ok).unwrap());
         let rows = replay.finish(durable.unwrap()).unwrap().ballots;
-        for (lock, holder) in [("stored", "ada"), ("logged", "bob")] {
-            let (_, row) = rows.iter().find(|(key, _)| key.ends_with(lock.as_bytes())).unwrap();
+        let read = |name: &str| {
+            let (_, row) = rows.iter().find(|(key, _)| key.ends_with(name.as_bytes())).unwrap();
             let accepted = decode_serde::<RegisterRecord>(row).unwrap().accepted.unwrap();
-            let lock = Guard::decode(Some(&accepted.value[..])).unwrap().lock;
+            Guard::decode(Some(&accepted.value[..])).unwrap().lock
+        };
+        // From 0.4 on, a renewal stores the holder's writes, and a takeover notes that some may be missing.
+        let has_handovers = !folder.ends_with("0.2") && !folder.ends_with("0.3");
+        for (name, holder) in [("stored", "ada"), ("logged", "bob")] {
+            let lock = read(name);
             let held = lock.held.unwrap();
             assert_eq!((lock.token, held.holder.as_str(), held.lease_ms), (1, holder, 86_400_000));
+            assert_eq!(!lock.handover.writes.is_empty(), has_handovers, "{folder:?}: {name}");
+            assert!(!lock.handover.is_incomplete, "{folder:?}: {name}");
         }
+        assert!(!has_handovers || read("expired").handover.is_incomplete, "{folder:?}");
     }
 }
 

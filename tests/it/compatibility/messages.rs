@@ -69,6 +69,9 @@ fn every_kind_of_message_has_a_sample() {
     let ballots = BTreeSet::from_iter(encoded.iter().filter(|bytes| Message::is_ballot(bytes)).map(|bytes| bytes[2]));
     let next = decode_serde::<BallotMessage>(&[ballots.len() as u8]).unwrap_err().to_string();
     assert!(next.contains("variant index"), "a kind of ballot has no sample: {next}");
+    let refusals = samples().iter().filter(|sample| matches!(sample, Message::Refuse(_))).count();
+    let next = decode_serde::<Refusal>(&[refusals as u8]).map_err(|error| error.to_string());
+    assert!(next.as_ref().is_err_and(|it| it.contains("variant index")), "a refusal has no sample: {next:?}");
 }
 
 #[test]
@@ -185,7 +188,7 @@ fn samples() -> Vec<Message<'static>> {
         },
     ];
     let survey = BallotMessage::SurveyUnlessSame { survey: 2, version: 7, after: Some("a".into()), digest: u128::MAX };
-    let of_protocol_3 = [Message::Ballot(survey)];
+    let of_protocol_3 = [Message::Ballot(survey), Message::Refuse(Refusal::Forgotten)];
     ballots(&replica).into_iter().map(Message::Ballot).chain(others).chain(of_protocol_2).chain(of_protocol_3).collect()
 }
 
