@@ -12,6 +12,7 @@ use folkmoot_core::document::plan::{Edit, Write};
 use folkmoot_core::engine::hooks::Mutant;
 
 use super::fault::FaultKind;
+use super::oracle::Finding;
 use super::plan::Plan;
 use super::probe::{Probe, Probes};
 use super::run::{RunOptions, run};
@@ -186,11 +187,32 @@ fn a_partition_report_is_checked_against_the_planned_cut() {
     }
 }
 
-/// Asserts that `oracle` finds the planted bug with at least one of 16 seeds.
+/// Asserts that `oracle` finds the planted bug with its listed seed, or with one of the first 16.
 fn check_found(name: &str, mutant: Mutant, oracle: &str) {
-    let scenario = scenario(name);
-    let mut findings = (1..=16).filter_map(|seed| run(&scenario, seed, with(mutant)).finding);
-    assert!(findings.any(|finding| finding.oracle == oracle), "{}", mutant.name());
+    search(name, mutant, 1..=16, |finding| finding.oracle == oracle);
+}
+
+/// Asserts that some seed gives the expected finding for a planted bug. The seed in MUTANTS.md comes first, which saves
+/// the search for as long as that seed still finds the bug.
+fn search(name: &str, mutant: Mutant, seeds: impl Iterator<Item = u64>, is_expected: impl Fn(&Finding) -> bool) {
+    let (scenario, listed) = (scenario(name), listed_seed(name, mutant));
+    let mut tried = 0;
+    let finds = |seed: &u64| {
+        tried += 1;
+        run(&scenario, *seed, with(mutant)).finding.as_ref().is_some_and(&is_expected)
+    };
+    let found = listed.into_iter().chain(seeds.filter(|seed| Some(*seed) != listed)).find(finds);
+    let seed = found.unwrap_or_else(|| panic!("none of {tried} seeds of {name} finds {}", mutant.name()));
+    println!("{}: {name} seed {seed}, in run {tried}", mutant.name());
+}
+
+/// The seed with which MUTANTS.md says that this scenario finds the bug.
+fn listed_seed(name: &str, mutant: Mutant) -> Option<u64> {
+    let (table, start) =
+        (fs::read_to_string(simulations().join("MUTANTS.md")).unwrap(), format!("| `{}` |", mutant.name()));
+    let mut cells = table.lines().find(|row| row.starts_with(&start))?.split('|').map(str::trim);
+    cells.find(|cell| *cell == name)?;
+    cells.next()?.parse().ok()
 }
 
 #[test]
@@ -213,25 +235,23 @@ fn the_reference_model_finds_three_wrong_merges() {
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn merges_are_right_and_a_stable_value_as_the_base_is_found() {
-    let (scenario, mut probes) = (scenario("merges-find-their-base"), Probes::default());
+    let (name, mut probes) = ("merges-find-their-base", Probes::default());
     for seed in 1..=4 {
-        probes.add(&passed(&scenario.name, seed).probes);
+        probes.add(&passed(name, seed).probes);
     }
     for probe in [Probe::BaseUnknown, Probe::NoBase, Probe::BaseOfThree, Probe::ChangesSummed, Probe::ChangesMerged] {
         assert!(probes.count(probe) > 0, "never happened: {}", probe.name());
     }
-    let mut findings = (1..=16).filter_map(|seed| run(&scenario, seed, with(Mutant::StableBase)).finding);
     let has_wrong_value = |text: &str| text.contains("wrong base") && !text.contains("wrong base err");
-    assert!(findings.any(|it| it.oracle == "merges" && has_wrong_value(&it.text)));
+    search(name, Mutant::StableBase, 1..=16, |it| it.oracle == "merges" && has_wrong_value(&it.text));
 }
 
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn a_full_session_token_that_drops_an_own_write_is_found() {
-    let scenario = scenario("session-tokens-fill-up");
-    assert!(passed(&scenario.name, 1).probes.count(Probe::SessionDroppedReads) > 0);
-    let mut findings = (1..=16).filter_map(|seed| run(&scenario, seed, with(Mutant::SessionCutByHash)).finding);
-    assert!(findings.any(|it| it.oracle == "session" && it.text.contains("its own write")));
+    let name = "session-tokens-fill-up";
+    assert!(passed(name, 1).probes.count(Probe::SessionDroppedReads) > 0);
+    search(name, Mutant::SessionCutByHash, 1..=16, |it| it.oracle == "session" && it.text.contains("its own write"));
 }
 
 #[test]
@@ -318,14 +338,10 @@ fn planted_bugs_of_the_cache_and_the_metrics_are_found() {
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_the_messages_are_found() {
-    let scenario = scenario("messages-arrive");
     let of_messages =
         [Mutant::MessageOvertakes, Mutant::LateMessageSkipped, Mutant::PositionIgnored, Mutant::DropUntold];
     for mutant in of_messages {
-        let finds = |seed: &u64| run(&scenario, *seed, with(mutant)).finding.is_some_and(|it| it.oracle == "messages");
-        let seed = (1..=16).find(finds);
-        println!("{}: seed {seed:?}", mutant.name());
-        assert!(seed.is_some(), "{}", mutant.name());
+        check_found("messages-arrive", mutant, "messages");
     }
 }
 
@@ -350,19 +366,13 @@ fn planted_bugs_of_the_services_are_found() {
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn the_whole_node_finds_faults_where_features_meet() {
-    let (scenario, bugs) = (
-        scenario("whole-node"),
-        [
-            (Mutant::ReturningHostForgotten, "retention"),
-            (Mutant::LeaseGuessed, "views"),
-            (Mutant::ManualMovesAfterCrash, "vms"),
-            (Mutant::ExpiredByMinority, "expiry"),
-        ],
-    );
-    for_each(&bugs, |&(mutant, oracle)| {
-        let mut findings = (1..=SEEDS_MAX).filter_map(|seed| run(&scenario, seed, with(mutant)).finding);
-        assert!(findings.any(|finding| finding.oracle == oracle), "{}", mutant.name());
-    });
+    let bugs = [
+        (Mutant::ReturningHostForgotten, "retention"),
+        (Mutant::LeaseGuessed, "views"),
+        (Mutant::ManualMovesAfterCrash, "vms"),
+        (Mutant::ExpiredByMinority, "expiry"),
+    ];
+    for_each(&bugs, |&(mutant, oracle)| search("whole-node", mutant, 1..=SEEDS_MAX, |it| it.oracle == oracle));
 }
 
 #[test]
@@ -377,9 +387,7 @@ fn the_whole_node_finds_a_clean_up_that_ignores_an_absent_member() {
             let mut heals = faults.iter().filter(|it| it.kind == FaultKind::Isolate).filter_map(|it| it.heal);
             workload.mix.contains_key(&kind) && heals.any(|heal| heal.0 >= 2 * workload.until.0)
         };
-        let mut findings =
-            scenario.seeds().filter(may_find).filter_map(|seed| run(&scenario, seed, with(mutant)).finding);
-        assert!(findings.any(|finding| finding.oracle == oracle), "{}", mutant.name());
+        search(&scenario.name, mutant, scenario.seeds().filter(may_find), |it| it.oracle == oracle);
     });
 }
 
