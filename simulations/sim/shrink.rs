@@ -210,16 +210,4 @@ mod tests {
         let again = run(&read_back, failing.seed, options).finding.unwrap();
         assert_eq!(again.oracle, finding.oracle);
     }
-
-    #[test]
-    #[ignore = "slow"]
-    fn a_plan_written_down_and_read_back_is_the_same_run() {
-        let scenario = Scenario::parse(STORMY).unwrap();
-        for seed in 1..6 {
-            let plan = Plan::new(&scenario, seed);
-            let read_back = Scenario::parse(&plan.scenario.to_toml()).unwrap();
-            let (first, second) = (run_plan(plan, RunOptions::default()), run(&read_back, seed, RunOptions::default()));
-            assert_eq!(first.hash, second.hash, "seed {seed}");
-        }
-    }
 }

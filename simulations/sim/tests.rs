@@ -102,21 +102,42 @@ fn a_seed_replays_to_the_byte() {
 
 #[test]
 #[ignore = "slow: tries many seeds"]
+fn a_plan_written_down_and_read_back_is_the_same_run() {
+    let stormy = scenario("everything-at-once");
+    for seed in 1..=5 {
+        let read_back = Scenario::parse(&Plan::new(&stormy, seed).scenario.to_toml()).unwrap();
+        assert_eq!(run(&read_back, seed, RunOptions::default()).hash, passed(&stormy.name, seed).hash, "seed {seed}");
+    }
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
 fn every_scenario_passes_and_every_probe_is_hit() {
     let probes = Mutex::new(Probes::default());
     assert!(SCENARIOS.len() as u64 * SEEDS >= 300 && SCENARIOS.len() >= 12);
     let unindexed = Mutex::new(SCENARIOS.iter().map(|scenario| scenario.name.clone()).collect::<Vec<_>>());
-    let runs = Vec::from_iter((1..=SEEDS_MAX).flat_map(|seed| SCENARIOS.iter().map(move |it| (&it.name, seed))));
-    for_each(&runs, |&(name, seed)| {
-        // Any change to the engine changes what happens in a run. So a rare event may move to a later seed.
-        if seed > SEEDS && probes.lock().unwrap().missed().is_empty() {
-            return;
-        }
-        let reached = passed(name, seed).probes;
+    let count = |(name, seed): &(String, u64)| {
+        let reached = passed(name, *seed).probes;
         if reached.count(Probe::IndexScanned) > 0 {
             unindexed.lock().unwrap().retain(|other| other != name);
         }
         probes.lock().unwrap().add(&reached);
+    };
+    let with_seed = |seed: u64| SCENARIOS.iter().map(move |scenario| (scenario.name.clone(), seed));
+    // Other tests run the seeds that once failed, and more of `whole-node`. So their events count at no cost.
+    for_each(&Vec::from_iter((1..=SEEDS).flat_map(with_seed).chain(once_failed())), count);
+    let met = until_all_features_have_met();
+    probes.lock().unwrap().add(&met);
+    println!(
+        "further seeds must reach: {:?}",
+        Vec::from_iter(probes.lock().unwrap().missed().into_iter().map(Probe::name))
+    );
+    // Any change to the engine changes what happens in a run. So a rare event may move to a later seed.
+    for_each(&Vec::from_iter((SEEDS + 1..=SEEDS_MAX).flat_map(with_seed)), |further| {
+        let is_needed = !probes.lock().unwrap().missed().is_empty();
+        if is_needed {
+            count(further);
+        }
     });
     let missed: Vec<&str> = probes.into_inner().unwrap().missed().into_iter().map(Probe::name).collect();
     assert!(missed.is_empty(), "never happened: {missed:?}");
@@ -143,13 +164,16 @@ fn rare_paths_taken_often_change_nothing() {
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn seeds_that_once_failed_pass_now() {
+    for_each(&once_failed(), |(name, seed)| _ = passed(name, *seed));
+}
+
+/// The scenarios and seeds in seeds.txt.
+fn once_failed() -> Vec<(String, u64)> {
     let text = fs::read_to_string(simulations().join("seeds.txt")).unwrap();
     let lines =
         text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).filter(|line| !line.is_empty());
-    for_each(&Vec::from_iter(lines), |line| {
-        let (name, seed) = line.split_once(char::is_whitespace).unwrap();
-        passed(name, seed.trim().parse().unwrap());
-    });
+    let pairs = lines.map(|line| line.split_once(char::is_whitespace).unwrap());
+    pairs.map(|(name, seed)| (name.to_owned(), seed.trim().parse().unwrap())).collect()
 }
 
 #[test]
@@ -400,12 +424,20 @@ fn a_fold_that_waits_for_no_member_is_found() {
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn each_two_features_meet_in_the_whole_node() {
+    let meetings = until_all_features_have_met().meetings();
+    assert!(!meetings.concat().contains(&0), "{meetings:?}");
+}
+
+/// The events of the first seeds of `whole-node`, up to the seed with which each two features have met.
+fn until_all_features_have_met() -> Probes {
     let mut probes = Probes::default();
-    let have_all_met = (1..=2 * SEEDS_MAX).any(|seed| {
+    for seed in 1..=2 * SEEDS_MAX {
         probes.add(&passed("whole-node", seed).probes);
-        !probes.meetings().concat().contains(&0)
-    });
-    assert!(have_all_met, "{:?}", probes.meetings());
+        if !probes.meetings().concat().contains(&0) {
+            break;
+        }
+    }
+    probes
 }
 
 #[test]
