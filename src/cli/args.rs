@@ -201,6 +201,13 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
     {
         end_at_signal_in_container()?;
     }
+    // These commands refuse an unknown variable themselves, or their parent has already warned of it.
+    if !matches!(
+        command,
+        Command::Run(_) | Command::Config(_) | Command::Doctor(_) | Command::Guard(_) | Command::ChaosWorker(_)
+    ) {
+        config::warnings_about(&config::environment()).into_iter().for_each(|warning| output.say(warning));
+    }
     start(command, output).await
 }
 

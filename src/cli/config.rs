@@ -32,6 +32,8 @@ const OTHER_VARIABLES: [&str; 8] = [
 ];
 /// Kubernetes sets these variables in every pod if a service is called `folkmoot`.
 const FOREIGN_PREFIXES: [&str; 2] = ["FOLKMOOT_SERVICE_", "FOLKMOOT_PORT"];
+/// A name is suggested from this similarity on. It allows one slip in a name of three letters, such as `API`.
+const SIMILARITY_MIN: f64 = 0.6;
 
 /// A node's settings, and the source of each.
 #[derive(Debug, Clone)]
@@ -77,10 +79,8 @@ pub fn asks_for_json_log(arguments: &[String]) -> bool {
 
 /// The settings in the file, and those in the variables.
 fn read_sources(flags: &Layer, file: Option<&Path>, ignored_variable: Option<&str>) -> Result<[Layer; 2], Error> {
-    let variables: Vec<(String, String)> = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .filter(|(name, _)| Some(name.as_str()) != ignored_variable)
-        .collect();
+    let mut variables = environment();
+    variables.retain(|(name, _)| Some(name.as_str()) != ignored_variable);
     let named = match file {
         Some(file) => Some(file.to_owned()),
         None => named_config()?.map(PathBuf::from),
@@ -139,22 +139,55 @@ pub fn defaults(host_name: &str, data_dir: &Path) -> Layer {
 /// Reads the `FOLKMOOT_*` variables. Commas separate the items of a list. An empty variable counts as not set.
 pub fn from_variables(variables: &[(String, String)]) -> Result<Layer, Error> {
     let mut layer = Layer::new();
-    for (name, value) in variables {
-        let Some(rest) = name.strip_prefix(VARIABLE_PREFIX) else { continue };
-        let foreign = FOREIGN_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-        if value.is_empty()
-            || foreign
-            || OTHER_VARIABLES.iter().chain(&super::job::VARIABLES).any(|other| other == name)
-        {
-            continue;
-        }
-        let Some(key) = known(&rest.to_ascii_lowercase()) else {
-            return Err(Error::Usage(format!("${name} is not a setting; {}", known_keys())));
+    for (name, value) in meant_as_settings(variables) {
+        let Some(key) = known(&name[VARIABLE_PREFIX.len()..].to_ascii_lowercase()) else {
+            let advice = suggestion(name).unwrap_or_else(known_keys);
+            return Err(Error::Usage(format!("${name} is not a setting; {advice}")));
         };
         let texts = if is_list(key) { split(value) } else { vec![value.clone()] };
         layer.insert(key, Given { texts, origin: format!("${name}") });
     }
     Ok(layer)
+}
+
+/// The variables of this process, as far as they are text.
+pub fn environment() -> Vec<(String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
+}
+
+/// A warning for each `FOLKMOOT_*` variable that this program does not know. A command that ignores a misspelled
+/// `FOLKMOOT_API` in silence writes to the wrong node. The warning never has the value, which may be a secret.
+pub fn warnings_about(variables: &[(String, String)]) -> Vec<String> {
+    let unknown = meant_as_settings(variables).filter(|(name, _)| keys().all(|key| variable_of(key) != *name));
+    let warning = |(name, _): &(String, String)| {
+        let advice = suggestion(name).unwrap_or_else(|| "unset it, or rename it if it is your own".to_owned());
+        format!("warning: ${name} is not a variable of Folkmoot, and is ignored; {advice}")
+    };
+    unknown.map(warning).collect()
+}
+
+/// The `FOLKMOOT_*` variables that have a value, and no other use.
+fn meant_as_settings(variables: &[(String, String)]) -> impl Iterator<Item = &(String, String)> {
+    variables.iter().filter(|(name, value)| {
+        let has_other_use = FOREIGN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+            || OTHER_VARIABLES.iter().chain(&super::job::VARIABLES).any(|other| other == name);
+        name.starts_with(VARIABLE_PREFIX) && !value.is_empty() && !has_other_use
+    })
+}
+
+fn variable_of(key: &str) -> String {
+    format!("{VARIABLE_PREFIX}{}", key.to_ascii_uppercase())
+}
+
+/// Names the variable that is most similar to `name`, unless all are far from it.
+fn suggestion(name: &str) -> Option<String> {
+    let bare = |name: &str| name.trim_start_matches(VARIABLE_PREFIX).to_ascii_uppercase();
+    let all = keys().map(variable_of).chain(OTHER_VARIABLES.map(String::from));
+    let rated = all.map(|other| (strsim::normalized_damerau_levenshtein(&bare(name), &bare(&other)), other));
+    let (similarity, meant) = rated.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    (similarity >= SIMILARITY_MIN).then(|| format!("did you mean ${meant}?"))
 }
 
 /// Reads a TOML file. All keys must be at the top level.
@@ -275,6 +308,25 @@ mod tests {
             Layer::new(),
         );
         assert_eq!(config.unwrap().settings.store.name(), "sled");
+    }
+
+    #[test]
+    fn only_an_unknown_variable_gets_a_warning_which_names_a_similar_one() {
+        let warnings = |name: &str| warnings_about(&[(name.to_owned(), "s3cret".to_owned())]).concat();
+        for (name, advice) in [
+            ("FOLKMOOT_AIP", "did you mean $FOLKMOOT_API?"),
+            ("FOLKMOOT_api", "did you mean $FOLKMOOT_API?"),
+            ("FOLKMOOT_DATADIR", "did you mean $FOLKMOOT_DATA_DIR?"),
+            ("FOLKMOOT_CONNECTION", "did you mean $FOLKMOOT_CONNECT?"),
+            ("FOLKMOOT_XYZZY", "rename it if it is your own"),
+        ] {
+            let said = warnings(name);
+            assert!(said.contains(name) && said.ends_with(advice) && !said.contains("s3cret"), "{said}");
+        }
+        let others = ["FOLKMOOT_API", "FOLKMOOT_TOKEN", "FOLKMOOT_NODE", "FOLKMOOT_SERVICE_NAME", "HOME"];
+        for name in others.into_iter().chain(crate::job::VARIABLES) {
+            assert_eq!(warnings(name), "");
+        }
     }
 
     #[test]

@@ -78,6 +78,7 @@ fn addressed(keypair: &Keypair, shared: &Shared, circuits: Circuits) -> io::Resu
         if endpoint.is_listener() {
             claim::intercept(&socket.0, &claimed).await?;
             dial_back::intercept(&mut socket.0, &token).await?;
+            refuse_http(&socket.0).await?;
         }
         io::Result::Ok(socket)
     });
@@ -97,6 +98,17 @@ fn addressed(keypair: &Keypair, shared: &Shared, circuits: Circuits) -> io::Resu
     #[cfg(feature = "quic")]
     let secured = with_quic(secured, keypair, is_private);
     Ok(secured)
+}
+
+/// Fails if a client has taken this port for that of the API. Without a cluster key, the handshake would read the first
+/// letter as a length, and wait for the rest of a short request until its timeout.
+async fn refuse_http(socket: &tokio::net::TcpStream) -> io::Result<()> {
+    let mut first = [0; 5];
+    socket.peek(&mut first).await?;
+    match [b"GET /", b"PUT /", b"POST ", b"PATCH", b"DELET"].contains(&&first) {
+        true => Err(io::Error::other("the peer speaks HTTP, but this is not the port of the API")),
+        false => Ok(()),
+    }
 }
 
 fn secure<T>(transport: T, keypair: &Keypair) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>>
@@ -201,4 +213,23 @@ fn kademlia(peer: PeerId) -> kad::Behaviour<MemoryStore> {
     let mut kad = kad::Behaviour::with_config(peer, MemoryStore::new(peer), config);
     kad.set_mode(Some(kad::Mode::Server));
     kad
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::refuse_http;
+
+    #[tokio::test]
+    async fn an_http_request_is_refused_but_a_handshake_is_not() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for (first, is_refused) in [("GET /v1/cluster HTTP/1.1\r\n", true), ("\x13/multistream/1.0.0\n", false)] {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            client.write_all(first.as_bytes()).await.unwrap();
+            let (socket, _) = listener.accept().await.unwrap();
+            assert_eq!(refuse_http(&socket).await.is_err(), is_refused, "{first}");
+        }
+    }
 }

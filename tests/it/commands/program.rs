@@ -108,6 +108,12 @@ async fn each_failure_has_its_exit_code_and_leaves_stdout_empty() {
 }
 
 #[tokio::test]
+async fn a_command_warns_of_a_misspelled_variable() {
+    let ended = run_with_input(&["version"], &[("FOLKMOOT_TOKN", "x")], "", LIMIT).await;
+    assert!(!ended.ok().is_empty() && ended.stderr.contains("did you mean $FOLKMOOT_TOKEN?"), "{ended:?}");
+}
+
+#[tokio::test]
 async fn the_api_flag_overrides_the_api_variable() {
     let cluster = Cluster::start(1).await;
     let api = [("FOLKMOOT_API", cluster[0].ready.api.as_str())];
