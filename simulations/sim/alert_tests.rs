@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use folkmoot_core::clock::Millis;
-use folkmoot_core::engine::Mutant;
+use folkmoot_core::engine::{Input, Mutant, Replica};
 use folkmoot_fleet::alerts::{CheckpointAge, Evaluator, HostFacts, Rules, Sampler, State};
 
 use super::conflict_actions::ConflictActions;
@@ -306,6 +306,27 @@ fn a_fence_fires_until_it_is_lifted() {
     let mut cluster = Watched::of(fences);
     assert!(cluster.run_until(16).simulation.lift_fences(20_000_000));
     cluster.expect_over(25, &["fenced"]);
+}
+
+#[test]
+fn many_forged_batches_do_not_end_the_alert_of_a_fence() {
+    let mut cluster = Watched::of("workload = { mix = { set = 8, fence = 1 }, rate = 10, from = '2s', until = '15s' }");
+    let fenced = |replica: &Replica, now| {
+        let conditions = Sampler::default().sample(replica, &HostFacts::default(), now).conditions;
+        BTreeSet::from_iter(conditions.into_iter().filter(|it| it.kind == "fenced").map(|it| it.subject))
+    };
+    for second in 3..=16 {
+        let now = cluster.run_until(second).world().now(0);
+        let Some(process) = &mut cluster.simulation.driver.world.hosts[0].process else { continue };
+        let replica: &mut Replica = &mut process.replica;
+        let before = fenced(replica, now);
+        if !before.is_empty() {
+            let (id, count) = (replica.id(), replica.config().limits.incidents as u64);
+            (0..count).for_each(|seq| replica.handle(Input::Forged { replica: id, seq }, now));
+            return assert_eq!(fenced(replica, now), before);
+        }
+    }
+    panic!("the workload has fenced no replica");
 }
 
 /// `FOLKMOOT_QUIET_FOR=24h` runs a whole day.

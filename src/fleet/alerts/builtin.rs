@@ -152,7 +152,7 @@ pub static BUILT_INS: [BuiltIn; 42] = [
     state("embeddings_failed", Warning, Work, "The embeddings endpoint of this node does not work")
         .after(30)
         .advise("Start its server, or correct the setting `embeddings`. The node then adds the missing vectors"),
-    state("token_expiring", Warning, Limits, "A token expires soon, and was made for this many hours")
+    state("token_expiring", Warning, Limits, "A token expires soon or has expired, and was made for this many hours")
         .above(0.0)
         .advise("Create a token with the same name, and give it to the client"),
     // The value is rounded down, so the alert fires at 80 %.

@@ -213,20 +213,28 @@ fn standstill(QueueActivity { queue, depth, waiting_ms, idle_ms, .. }: &QueueAct
     Some(Condition { value: Some(value), ..condition("queue_stuck", queue, text, advice) })
 }
 
-/// Also counts the `active` tokens. A token is replaced if another one with its name lasts longer.
+/// Also counts the `active` tokens.
 pub(super) fn tokens(monitor: &Monitor, active: &mut usize) -> Option<Vec<Condition>> {
     let now_ms = monitor.node.look(|replica| replica.membership().synced(monitor.node.now()))?.wall_ms;
-    let (mut tokens, _) = AccessTokens::of(&monitor.node).list(None, 2 * TOKENS_MAX).ok()?;
-    tokens.retain(|token| token.state == TokenState::Active);
-    *active = tokens.len();
+    let (tokens, _) = AccessTokens::of(&monitor.node).list(None, 2 * TOKENS_MAX).ok()?;
+    *active = tokens.iter().filter(|token| token.state == TokenState::Active).count();
+    Some(unreplaced(tokens, now_ms))
+}
+
+/// A token is replaced if another one with its name lasts longer. One that has expired is still reported, because its
+/// client now fails. That ends after another lifetime, so that the tokens of short jobs need no revocation.
+fn unreplaced(mut tokens: Vec<AccessToken>, now_ms: u64) -> Vec<Condition> {
+    tokens.retain(|token| token.state != TokenState::Revoked);
     tokens.sort_by_key(|token| token.expires_ms.unwrap_or(u64::MAX));
     let mut longest = BTreeMap::new();
     longest.extend(tokens.iter().map(|token| (&token.name, token)));
     let expiring = |AccessToken { id, name, created_ms, expires_ms, .. }: &AccessToken| {
         let expires_ms = (*expires_ms)?;
         let life_ms = expires_ms.saturating_sub(*created_ms);
-        (expires_ms.saturating_sub(now_ms) <= NOTICE_MS_MAX.min(life_ms / 5)).then(|| {
-            let text = format!("the token {id} expires at {}", time(expires_ms));
+        let reported = expires_ms - NOTICE_MS_MAX.min(life_ms / 5)..expires_ms.saturating_add(life_ms);
+        reported.contains(&now_ms).then(|| {
+            let verb = if now_ms < expires_ms { "expires" } else { "expired" };
+            let text = format!("the token {id} {verb} at {}", time(expires_ms));
             let advice = format!(
                 "Create a token with the same name and rights, and give it to the client. If nobody needs it, run \
                  `folkmoot token rm {}`",
@@ -235,5 +243,35 @@ pub(super) fn tokens(monitor: &Monitor, active: &mut usize) -> Option<Vec<Condit
             Condition { value: Some(life_ms as f64 / 3.6e6), ..condition("token_expiring", name, text, advice) }
         })
     };
-    Some(longest.into_values().filter_map(expiring).collect())
+    longest.into_values().filter_map(expiring).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use folkmoot_contract::Role;
+
+    use super::*;
+
+    const DAY_MS: u64 = 86_400_000;
+
+    /// A token of 90 days.
+    fn token(created_day: u64, state: TokenState) -> AccessToken {
+        let (id, name, created_ms) = (format!("ci.{created_day}"), "ci".to_owned(), created_day * DAY_MS);
+        let expires_ms = Some(created_ms + 90 * DAY_MS);
+        AccessToken { id, name, role: Role::Read, collections: None, rate: None, created_ms, expires_ms, state }
+    }
+
+    #[test]
+    fn an_expired_token_is_reported_until_it_is_replaced_revoked_or_long_gone() {
+        use TokenState::{Active, Expired, Revoked};
+        let said = |tokens, day: u64| String::from_iter(unreplaced(tokens, day * DAY_MS).into_iter().map(|it| it.text));
+        assert_eq!(said(vec![token(0, Active)], 75), "");
+        assert!(said(vec![token(0, Active)], 76).starts_with("the token ci.0 expires at"));
+        for day in [90, 179] {
+            assert!(said(vec![token(0, Expired)], day).starts_with("the token ci.0 expired at"));
+        }
+        assert_eq!(said(vec![token(0, Expired)], 180), "");
+        assert_eq!(said(vec![token(0, Revoked)], 91), "");
+        assert_eq!(said(vec![token(91, Active), token(0, Expired)], 91), "");
+    }
 }
