@@ -1,12 +1,16 @@
 //! The metrics of the node in `/metrics`.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use folkmoot_core::conflict::Class;
+use folkmoot_core::conflict::policy::To;
+use folkmoot_core::crdt::{FieldKind, Resolver};
 use folkmoot_core::document::rule::Severity;
 use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::conflicts::escalation::ESCALATED;
 use folkmoot_core::engine::timing::Timing;
 use folkmoot_core::history::audit;
 use folkmoot_fleet::repeats;
@@ -219,7 +223,7 @@ fn conflict_metrics(replica: &Replica) -> Vec<Metric> {
             replica.audit().bytes() as f64,
         ),
     ];
-    // The series of the next two counters begin at 0. Otherwise `increase()` in Prometheus misses their first event.
+    // The series of all counters begin at 0. Otherwise `increase()` in Prometheus misses their first event.
     metrics.extend(audit::Kind::ALL.map(|kind| {
         let count = counts.records.get(&kind).copied().unwrap_or_default();
         labelled(counter("folkmoot_audit_events_total", "Audit records, by kind", count), [("kind", kind.name())])
@@ -230,24 +234,47 @@ fn conflict_metrics(replica: &Replica) -> Vec<Metric> {
         let labels = [("class", class.name()), ("severity", severity.name())];
         labelled(counter("folkmoot_conflicts_detected_total", "Conflicts found", count), labels)
     }));
-    // The series of the next counters do not begin at 0. Each series appears with its first event.
-    metrics.extend(counts.resolutions.iter().map(|((strategy, outcome), count)| {
-        let metric = counter("folkmoot_conflicts_resolutions_total", "Results of conflicts, by strategy", *count);
+    metrics.extend(from_zero(resolutions(), &counts.resolutions).map(|((strategy, outcome), count)| {
+        let metric = counter("folkmoot_conflicts_resolutions_total", "Results of conflicts, by strategy", count);
         labelled(metric, [("strategy", strategy), ("outcome", outcome)])
     }));
+    // A histogram has about 20 series. So only the strategies in use get one.
     metrics.extend(counts.took.iter().map(|(strategy, took)| {
         let help = "Time from the newest write of a conflict to its resolution";
         labelled(timing("folkmoot_conflict_resolution_seconds", help, took), [("strategy", strategy)])
     }));
-    metrics.extend(counts.policies.iter().map(|(policy, count)| {
-        let metric = counter("folkmoot_policy_applications_total", "Conflicts whose resolver a policy chose", *count);
-        labelled(metric, [("policy", policy)])
+    let policies = replica.schemas().policies().iter().map(|(name, ..)| name.to_owned());
+    metrics.extend(from_zero(policies, &counts.policies).map(|(policy, count)| {
+        let metric = counter("folkmoot_policy_applications_total", "Conflicts whose resolver a policy chose", count);
+        labelled(metric, [("policy", &policy)])
     }));
-    metrics.extend(counts.merges.iter().map(|(kind, count)| {
+    metrics.extend(from_zero(FieldKind::ALL.map(FieldKind::name), &counts.merges).map(|(kind, count)| {
         let help = "Concurrent values of registers that were merged";
-        labelled(counter("folkmoot_crdt_merges_total", help, *count), [("type", kind)])
+        labelled(counter("folkmoot_crdt_merges_total", help, count), [("type", kind)])
     }));
     metrics
+}
+
+/// The `counts`, with a 0 for each of the `expected` labels that has no count yet.
+fn from_zero<K: Clone + Ord>(
+    expected: impl IntoIterator<Item = K>,
+    counts: &BTreeMap<K, u64>,
+) -> impl Iterator<Item = (K, u64)> {
+    let mut all = counts.clone();
+    for labels in expected {
+        all.entry(labels).or_default();
+    }
+    all.into_iter()
+}
+
+/// Each strategy with each outcome that the audit can count for it.
+fn resolutions() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let resolvers = Resolver::ALL.map(Resolver::name).into_iter().chain(["none"]);
+    resolvers
+        .flat_map(|resolver| [(resolver, "settled"), (resolver, "waits")])
+        .chain([("json", "settled"), ("write", "settled")])
+        .chain(["decided", "reopened", "undone", "overruled"].map(|outcome| ("manual", outcome)))
+        .chain(To::ALL.map(|to| (to.name(), ESCALATED)))
 }
 
 /// Counts the quorum requests that this node has made since it started.
@@ -324,4 +351,33 @@ fn timing(name: &'static str, help: &'static str, timing: &Timing) -> Metric {
     let buckets = timing.ranges().map(|(end_us, count)| (end_us.map_or(f64::INFINITY, seconds), count)).collect();
     let value = seconds(timing.sum_us());
     Metric { name, help, kind: MetricKind::Histogram { buckets }, labels: Vec::new(), value }
+}
+
+#[cfg(test)]
+mod tests {
+    use folkmoot_core::document::Address;
+    use serde_json::json;
+
+    use crate::{DocumentWrite, Durability, Node, WriteBody};
+
+    #[tokio::test]
+    async fn the_counters_of_conflicts_begin_at_zero() {
+        let node = Node::builder().start().await.unwrap();
+        let policy = json!({ "definition": { "rules": [{ "name": "all", "resolver": "max" }] } });
+        let body = WriteBody::Put(policy.as_object().unwrap().clone());
+        let write = DocumentWrite::new(Address::parse("policies/p").unwrap(), body);
+        node.write(vec![write], Durability::Memory).await.unwrap();
+        let metrics = node.metrics();
+        for (name, labels) in [
+            ("folkmoot_conflicts_resolutions_total", vec!["last_writer", "settled"]),
+            ("folkmoot_conflicts_resolutions_total", vec!["manual", "decided"]),
+            ("folkmoot_conflicts_resolutions_total", vec!["notify", "escalated"]),
+            ("folkmoot_policy_applications_total", vec!["p"]),
+            ("folkmoot_crdt_merges_total", vec!["lww"]),
+        ] {
+            let mut of_name = metrics.iter().filter(|it| it.name == name);
+            let found = of_name.find(|it| it.labels.iter().map(|(_, value)| value.as_str()).eq(labels.iter().copied()));
+            assert_eq!(found.map(|it| it.value), Some(0.0), "{name} {labels:?}");
+        }
+    }
 }

@@ -57,6 +57,9 @@ pub(super) enum End {
 }
 
 impl End {
+    /// All results of [`End::name`].
+    pub const NAMES: [&str; 6] = ["left", "stopping", "bad_frame", "bad_token", "silent", "slow"];
+
     /// The label in the metrics.
     pub fn name(&self) -> &'static str {
         match self {

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use super::backlog::describe;
 use super::delta::DeltaPool;
 use super::feed::Alerts;
+use super::link::End;
 use super::memory::Pools;
 use super::pace::Pace;
 use super::subscription::Subscriber;
@@ -123,8 +124,9 @@ impl Sockets {
             counter("folkmoot_ws_events", "Events sent over WebSockets", totals.events),
             counter("folkmoot_ws_delta_evictions", "Documents that found no room for their next delta", evictions),
         ];
-        metrics.extend(totals.closed.iter().map(|(reason, count)| {
-            labelled(counter("folkmoot_ws_closed", "WebSockets that ended", *count), [("reason", reason.as_str())])
+        metrics.extend(End::NAMES.map(|reason| {
+            let count = totals.closed.get(reason).copied().unwrap_or_default();
+            labelled(counter("folkmoot_ws_closed", "WebSockets that ended", count), [("reason", reason)])
         }));
         metrics
     }

@@ -35,6 +35,7 @@ async fn every_node_records_a_conflict_and_a_changed_record_is_detected() {
         assert!(cluster[node].http.metric("folkmoot_conflicts_open").await >= 1.0);
         // A series exists before its first event.
         assert_eq!(cluster[node].http.metric(r#"folkmoot_audit_events_total{kind="undone"}"#).await, 0.0);
+        assert_eq!(cluster[node].http.metric(r#"folkmoot_ws_closed_total{reason="slow"}"#).await, 0.0);
     }
     let body = json!({ "value": "h1", "by": "alice" });
     cluster[0].http.ask("POST", &format!("/v1/conflicts/{id}/resolve"), &[], body).await.ok();
