@@ -6,6 +6,8 @@ x-node: &node
   pull_policy: never
   environment:
     FOLKMOOT_JOIN: ${FOLKMOOT_JOIN:?write a join string to the file .env, as in docs/cluster/install.md}
+  # The orphans of a check command would stay zombies if the node were process 1.
+  init: true
   restart: unless-stopped
   # A node needs up to 10 s to stop.
   stop_grace_period: 15s

@@ -27,6 +27,8 @@ spec:
       # The address of a pod changes at every restart. The address of its host stays, so a join string can name it.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
+      # The pod's pause container then is process 1, and reaps the orphans of check commands.
+      shareProcessNamespace: true
       automountServiceAccountToken: false
       enableServiceLinks: false
       nodeSelector: { kubernetes.io/os: linux }
