@@ -81,7 +81,7 @@ pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: 
     let client = api.client()?;
     let locks = client.locks();
     match command {
-        LockCommand::Run(args) => job::run(args, &client, output).await,
+        LockCommand::Run(args) => job::run(args, &api, &client, output).await,
         LockCommand::Runs { name } => job::list_runs(&name, &client, output).await,
         LockCommand::Acquire { name, holder, lease, wait, request } => {
             let request = LockRequest { holder: actor_name(holder), lease_ms: lease.0, wait_ms: wait.0, request };

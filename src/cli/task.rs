@@ -331,7 +331,7 @@ pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output
             warn_of_writes(claim.writes_may_be_missing, output);
             output.either(&claim, || format!("{}\t{}\t{}", claim.task.id, claim.token, claim.task.payload))
         }
-        QueueCommand::Work(args) => job::work(args, &client, output).await,
+        QueueCommand::Work(args) => job::work(args, &api, &client, output).await,
         QueueCommand::Show(Id { id }) => output.answer(queues.get(&id).await?, counts),
         QueueCommand::Retry(Id { id }) => retry_failed(queues, &id, output).await,
         QueueCommand::Set { queue, retention, failed_retention } => {

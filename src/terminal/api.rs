@@ -101,6 +101,19 @@ impl ApiArg {
             .filter_map(|(flag, value)| Some((flag, value?)))
     }
 
+    /// The variables that lead a child process to the node of these flags, from any working directory. `client` is the
+    /// result of [`ApiArg::client`]. The secret in `--connect-file` stays out of the environment.
+    pub fn variables(&self, client: &Client) -> Vec<(&'static str, String)> {
+        let absolute = |path: &Path| std::path::absolute(path).as_deref().unwrap_or(path).display().to_string();
+        // The client has completed the URL. The clients for other languages do not accept all short forms.
+        let api = self.url.as_ref().map(|_| match client.api().strip_prefix("unix:") {
+            Some(socket) => format!("unix:{}", absolute(Path::new(socket))),
+            None => client.api().to_owned(),
+        });
+        let both = [("FOLKMOOT_API", api), ("FOLKMOOT_CA_FILE", self.ca_file.as_deref().map(absolute))];
+        both.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    }
+
     /// Fails if a flag was given. For a subcommand that inherits the flags from its group, but asks no node.
     pub fn refuse_flags(&self) -> Result<(), Error> {
         let refusal = |flag| format!("this command does not connect to a node, so it cannot use {flag}: leave it out");
@@ -165,4 +178,23 @@ fn public<'a>(place: &str, value: &'a str) -> Result<&'a str, Error> {
 fn read(path: &Path) -> Result<Zeroizing<String>, Error> {
     let limit = CLIENT_STRING_BYTES_MAX as u64 + 1;
     private::read(path, "client string in", Some("folkmoot token rm NAME"), limit).map_err(Error::Node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_child_gets_complete_addresses_and_absolute_paths_but_no_secret() {
+        let variables = |api: &str, ca_file: Option<&str>| {
+            let (url, connect_file) = (Some(api.to_owned()), Some("secret".into()));
+            ApiArg { url, connect_file, ca_file: ca_file.map(PathBuf::from) }.variables(&Client::new(api).unwrap())
+        };
+        assert_eq!(variables("7201", None), [("FOLKMOOT_API", "http://127.0.0.1:7201".to_owned())]);
+        let here = std::env::current_dir().unwrap().display().to_string();
+        let absolute =
+            [("FOLKMOOT_API", format!("unix:{here}/a.sock")), ("FOLKMOOT_CA_FILE", format!("{here}/ca.pem"))];
+        assert_eq!(variables("unix:a.sock", Some("ca.pem")), absolute);
+        assert!(ApiArg::default().variables(&Client::new("7201").unwrap()).is_empty());
+    }
 }

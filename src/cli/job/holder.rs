@@ -55,6 +55,8 @@ pub fn writes_variable(may_be_missing: bool) -> (&'static str, String) {
 pub struct Job<'a> {
     pub command: &'a [OsString],
     pub variables: Vec<(&'static str, String)>,
+    /// The variables that name the holder's node. Only there is the command sure to read the earlier holders' writes.
+    pub node: &'a [(&'static str, String)],
     pub stdin: OwnedFd,
     pub stdout: Stdio,
     pub stderr: Stdio,
@@ -155,7 +157,7 @@ impl Job<'_> {
             false => command.process_group(0),
         };
         command.stdout(self.stdout).stderr(self.stderr);
-        command.envs(self.variables).env(FENCING_TOKEN, holding.token().to_string());
+        command.envs(self.node.iter().cloned()).envs(self.variables).env(FENCING_TOKEN, holding.token().to_string());
         Ok((command.spawn()?, channel))
     }
 }

@@ -12,6 +12,7 @@ use folkmoot_contract::{LockGrant, LockRequest};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::runs::{RunState, parse_period};
 use folkmoot_system::signals::{has_terminal, is_in_foreground};
+use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::children::protocol::{Ending, Order};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
@@ -83,13 +84,14 @@ pub struct RunArgs {
     command: Vec<OsString>,
 }
 
-pub async fn run(args: RunArgs, client: &Client, output: Output) -> Result<(), Error> {
+pub async fn run(args: RunArgs, api: &ApiArg, client: &Client, output: Output) -> Result<(), Error> {
     let (nodes, holder) = (client.failover(), args.holder.clone().unwrap_or_else(host_name));
     let once = args.once.as_ref().map(|period| Once::new(&nodes, &args.name, period, &holder, args.again, output));
     let (once, signals) = (once.transpose()?, Relay::listen()?);
     let wait_until = Deadline::after(Duration::from_millis(args.wait.0));
+    let node = api.variables(client);
     let mut runner =
-        Runner { args: &args, nodes: &nodes, holder, once, wait_until, writes_may_be_missing: false, output };
+        Runner { args: &args, nodes: &nodes, node, holder, once, wait_until, writes_may_be_missing: false, output };
     exit_with(runner.run(signals).await, output)
 }
 
@@ -109,6 +111,8 @@ pub fn exit_with(code: Result<u8, Error>, output: Output) -> Result<(), Error> {
 struct Runner<'a> {
     args: &'a RunArgs,
     nodes: &'a Failover,
+    /// See [`Job::node`].
+    node: Vec<(&'static str, String)>,
     holder: String,
     once: Option<Once<'a>>,
     wait_until: Deadline,
@@ -211,7 +215,8 @@ impl<'a> Runner<'a> {
         variables.extend(self.args.once.clone().map(|period| (PERIOD, period)));
         let stdin = std::io::stdin().as_fd().try_clone_to_owned().map_err(cannot_start)?;
         let (command, stdout, stderr) = (self.args.command.as_slice(), Stdio::inherit(), Stdio::inherit());
-        let job = Job { command, variables, stdin, stdout, stderr, uses_terminal: has_terminal(), report: None };
+        let (node, uses_terminal) = (self.node.as_slice(), has_terminal());
+        let job = Job { command, variables, node, stdin, stdout, stderr, uses_terminal, report: None };
         let orders = async_stream::stream! {
             loop {
                 let signal = signals.next().await;

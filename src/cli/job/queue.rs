@@ -10,6 +10,7 @@ use folkmoot_client::{Client, DECISION_TIME, Failover, Holding, Leased};
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{QueueClaim, QueueClaimRequest, TaskClaim, TaskFailure, TaskGivenBack, TaskResult};
 use folkmoot_fleet::tasks::{Ended, Task, TaskState};
+use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::children::protocol::{Ending, Order};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, many};
@@ -91,7 +92,7 @@ enum Stage {
     Stopping,
 }
 
-pub async fn work(args: WorkArgs, client: &Client, output: Output) -> Result<(), Error> {
+pub async fn work(args: WorkArgs, api: &ApiArg, client: &Client, output: Output) -> Result<(), Error> {
     let mut signals = Relay::listen()?;
     let request = QueueClaimRequest {
         worker: args.worker.clone().unwrap_or_else(host_name),
@@ -99,9 +100,9 @@ pub async fn work(args: WorkArgs, client: &Client, output: Output) -> Result<(),
         wait_ms: CLAIM_WAIT.as_millis() as u64,
         host: Some(host_name()),
     };
-    let (nodes, stage) = (client.failover(), watch::Sender::new(Stage::Working));
+    let (nodes, node, stage) = (client.failover(), api.variables(client), watch::Sender::new(Stage::Working));
     let (busy, failing_since, is_drained, has_named_stuck) = Default::default();
-    let worker = Worker { args, request, nodes, stage, busy, failing_since, is_drained, has_named_stuck, output };
+    let worker = Worker { args, request, nodes, node, stage, busy, failing_since, is_drained, has_named_stuck, output };
     let listen = async {
         signals.end().await;
         worker.enter(Stage::Finishing);
@@ -123,6 +124,8 @@ struct Worker {
     args: WorkArgs,
     request: QueueClaimRequest,
     nodes: Failover,
+    /// See [`Job::node`].
+    node: Vec<(&'static str, String)>,
     stage: watch::Sender<Stage>,
     /// The number of tasks that this worker has.
     busy: Cell<u32>,
@@ -263,6 +266,7 @@ impl Worker {
                 (RESULTS_FILE, results.as_ref().map(|path| path.display().to_string()).unwrap_or_default()),
                 writes_variable(*writes_may_be_missing),
             ],
+            node: &self.node,
             stdin: payload_file(&task.payload).map_err(cannot_start)?,
             stdout: stdout.0.into_blocking_fd().map_err(cannot_start)?.into(),
             stderr: stderr.0.into_blocking_fd().map_err(cannot_start)?.into(),

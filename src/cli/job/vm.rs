@@ -89,7 +89,8 @@ pub async fn supervise(args: VmRunArgs, api: &ApiArg, client: &Client, output: O
         return Err(Error::Usage("the VM must stay in the foreground: leave out -daemonize".to_owned()));
     }
     let (nodes, worker, signals) = (client.failover(), args.worker(), Relay::listen()?);
-    let supervisor = Supervisor { args, api, nodes, worker, lease, is_leaving: Cell::new(false), output };
+    let node = api.variables(client);
+    let supervisor = Supervisor { args, api, nodes, node, worker, lease, is_leaving: Cell::new(false), output };
     exit_with(supervisor.run(signals).await, output)
 }
 
@@ -97,6 +98,8 @@ struct Supervisor<'a> {
     args: VmRunArgs,
     api: &'a ApiArg,
     nodes: Failover,
+    /// See [`Job::node`].
+    node: Vec<(&'static str, String)>,
     worker: String,
     lease: Duration,
     /// True after a signal that ends the supervisor.
@@ -203,6 +206,7 @@ impl Supervisor<'_> {
         Ok(Job {
             command: &self.args.command,
             variables: marks(&self.args.id, &self.worker, token).into(),
+            node: &self.node,
             stdin: std::io::stdin().as_fd().try_clone_to_owned().map_err(cannot_start)?,
             stdout: Stdio::inherit(),
             stderr: Stdio::inherit(),

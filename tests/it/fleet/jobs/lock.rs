@@ -35,6 +35,9 @@ async fn a_command_gets_the_token_and_its_exit_code_differs_from_ours() {
     assert_eq!(lock_run(node, "l", &["sh", "-c", "kill -9 $$"]).await.code, Some(137));
     assert!(lock_run(node, "l", &["no-such-program"]).await.failed(127).contains("`no-such-program`"));
     lock_run(node, "l", &["/"]).await.failed(126);
+    let api = node.http.base.as_str();
+    let ended = run(&["lock", "run", "l", "--api", api, "--", "printenv", "FOLKMOOT_API"], LIMIT).await;
+    assert_eq!(ended.ok().trim_end(), api);
     // Each of these commands has released the lock.
     node.cli(&["lock", "acquire", "l", "--holder", "ada"]).await.ok();
     assert!(lock_run(node, "l --wait 100ms", &["true"]).await.failed(121).contains("`ada`"));
