@@ -11,6 +11,7 @@ use folkmoot_contract::{
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::tasks::{Blocker, Retention, RetentionChange, Task, TaskSpec, TaskState};
 use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::local::variable;
 use folkmoot_terminal::output::{Output, Table, brief, many};
 
 use crate::lock::warn_of_writes;
@@ -56,7 +57,7 @@ Examples:
   folkmoot task create t2 --after t1                  # blocked until t1 is done
   folkmoot task claim t1 --worker ash --lease 30s     # prints the token; exit code 6: it is taken
   folkmoot task start t1 --token 5
-  folkmoot task progress t1 60
+  folkmoot task progress t1 60 --token 5
   folkmoot task renew t1 --token 5                    # reports if the task has to be cancelled
   folkmoot task complete t1 --token 5 --result '{\"sent\":true}'
   folkmoot task fail t1 --token 5 --error 'no route'  # it is tried again if attempts are left
@@ -99,6 +100,10 @@ pub enum TaskCommand {
         /// The progress, as any JSON value
         #[arg(value_name = "JSON")]
         progress: String,
+        /// The token of the claim. With it, a quorum refuses the report if the worker has lost the task [default:
+        /// the token of the surrounding `queue work`]
+        #[arg(long)]
+        token: Option<u64>,
     },
     /// Report that the task is done
     Complete {
@@ -172,8 +177,10 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
             format!("renewed for {} ms{cancel}", renewed.expires_in_ms)
         }),
         TaskCommand::Start(HoldArgs { id, token }) => tell(tasks.start(&id, token).await?),
-        TaskCommand::Progress { id, progress } => {
-            let request = TaskProgress { progress: input::value(&progress)? };
+        TaskCommand::Progress { id, progress, token } => {
+            let inherited = variable(job::TASK_FENCING_TOKEN).filter(|_| variable(job::TASK).as_ref() == Some(&id));
+            let token = token.or_else(|| inherited?.parse().ok());
+            let request = TaskProgress { token, progress: input::value(&progress)? };
             output.either(&tasks.progress(&id, &request).await?, || format!("task {id} is at {progress}"))
         }
         TaskCommand::Complete { held: HoldArgs { id, token }, result } => {

@@ -216,8 +216,6 @@ resources! {
         give_back[id](request: &TaskGivenBack) -> Task = DELETE "/v1/tasks/{id}/claim" request;
         /// Reports that the work has begun.
         start[id](token: u64) -> Task = POST "/v1/tasks/{id}/start" FencingToken { token };
-        /// Reports the progress of the work.
-        progress[id](request: &TaskProgress) -> Receipt = POST "/v1/tasks/{id}/progress" request;
         /// Ends a task with its result.
         complete[id](request: &TaskResult) -> Task = POST "/v1/tasks/{id}/complete" request;
         /// Reports that an attempt has failed.
@@ -465,6 +463,20 @@ resources! {
     }
 }
 
+impl TaskClient<'_> {
+    /// Reports the progress of the work. With the token of the claim, the node refuses a worker that has lost the task.
+    pub async fn progress(self, id: &str, request: &TaskProgress) -> Result<Receipt, Error> {
+        let path = format!("/v1/tasks/{}/progress", segment(id)?);
+        match self.0.call(Method::POST, &path, request).await {
+            // A node of version 0.3 refuses the field.
+            Err(error) if request.token.is_some() && error.kind() == Some(ProblemKind::BadJson) => {
+                self.0.call(Method::POST, &path, &json!({ "progress": request.progress })).await
+            }
+            answer => answer,
+        }
+    }
+}
+
 impl InstanceClient<'_> {
     /// Removes an instance. The default node is that of this client.
     pub async fn remove(self, service: &str, id: &str, node: Option<&str>) -> Result<Instance, Error> {
@@ -506,5 +518,30 @@ impl AuditClient<'_> {
     pub async fn import(self, lines: String) -> Result<AuditImported, Error> {
         let body = Some(Body::lines(lines));
         self.0.parse(&self.0.send(Method::POST, "/v1/audit/import", body, &RequestOptions::default()).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::http::StatusCode;
+
+    use super::{TaskProgress, json};
+    use crate::http::tests::serve;
+
+    #[tokio::test]
+    async fn a_progress_report_is_repeated_without_its_token_only_if_the_node_does_not_know_the_field() {
+        for (status, problem, is_repeated) in [(400, "bad-json", true), (409, "not-holder", false)] {
+            let answer = move |body: String| async move {
+                let (status, answer) = match body.contains("token") {
+                    true => (status, json!({ "type": format!("urn:folkmoot:problem:{problem}"), "status": status })),
+                    false => (200, json!({ "dot": null, "clock": "", "durability": "local" })),
+                };
+                (StatusCode::from_u16(status).unwrap(), answer.to_string())
+            };
+            let client = serve(Router::new().fallback(answer)).await;
+            let reported = client.tasks().progress("t", &TaskProgress { token: Some(1), progress: json!(5) }).await;
+            assert_eq!(reported.is_ok(), is_repeated, "{reported:?}");
+        }
     }
 }

@@ -70,6 +70,9 @@ pub struct TaskGivenBack {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TaskProgress {
+    /// The fencing token that the holder got with its lease. Without it, anybody's report is accepted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<u64>,
     /// Any JSON value.
     pub progress: Value,
 }

@@ -56,12 +56,18 @@ class AsyncTask:
         self.token, self.writes_may_be_missing = self._lease.token, self._lease.writes_may_be_missing
 
     async def progress(self, progress: Any) -> None:
-        """Reports any JSON value. The client drops the report if no node accepts it within a third of the lease."""
+        """Reports any JSON value. Drops the report if the task is lost, or if a third of the lease passes first."""
         seconds = min(self._lease.until(1), self._lease.length / 3)
         try:
-            await self._call("POST", "progress", {"progress": progress}, seconds, None)
+            try:
+                await self._call("POST", "progress", {"token": self.token, "progress": progress}, seconds, None)
+            except Refused as error:
+                if error.code != "bad-json":
+                    raise
+                # A node of version 0.3 refuses the token.
+                await self._call("POST", "progress", {"progress": progress}, seconds, None)
         except FolkmootError as error:
-            if not is_temporary(error):
+            if not is_temporary(error) and not (isinstance(error, Refused) and error.code == "not-holder"):
                 raise
             log.warning("dropped a progress report: %s", error)
 

@@ -4,6 +4,7 @@ import asyncio
 import functools
 import inspect
 import itertools
+import json
 import os
 import signal
 import socket
@@ -19,7 +20,9 @@ from typing import Any
 import pytest
 
 import folkmoot
-from folkmoot import AsyncClient, AsyncTask
+from folkmoot import AsyncClient, AsyncTask, Refused
+from folkmoot.nodes import Nodes
+from folkmoot.request import Answer, Request
 
 
 def test_idle_workers_leave_connections_for_other_requests(nodes: list[str]) -> None:
@@ -332,3 +335,26 @@ def test_waits_share_their_requests_also_for_tasks_that_come_later(nodes: list[s
                 await client.tasks.result("never", wait=0.1)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(("status", "code", "tokens"), [(409, "not-holder", [7]), (400, "bad-json", [7, None])])
+def test_a_progress_report_has_the_token_unless_the_node_does_not_know_the_field(
+    monkeypatch: pytest.MonkeyPatch, status: int, code: str, tokens: list[int | None]
+) -> None:
+    sent = list[int | None]()
+
+    async def send(_nodes: Nodes, _node: int, request: Request, *_: object, **_options: object) -> Answer:
+        if request.path.endswith("/progress"):
+            sent.append(json.loads(request.body).get("token"))
+            if sent[-1]:
+                raise Refused(status, {"type": f"urn:folkmoot:problem:{code}"})
+        return Answer({"token": 7, "task": {"id": "t", "payload": None, "attempt": 1}}, {})
+
+    async def main() -> None:
+        async with AsyncClient("http://127.0.0.1:1") as client:
+            assert (task := await client.queue("q").claim())
+            await task.progress(1)
+
+    monkeypatch.setattr(Nodes, "send", send)
+    asyncio.run(main())
+    assert sent == tokens

@@ -94,13 +94,19 @@ export class Task<P = unknown> {
     return task.#report("POST", "complete", { token: task.token, result }, signal);
   }
 
-  /** Reports any JSON value. The client drops the report if no node accepts it within a third of the lease. */
+  /** Reports any JSON value. Drops the report if the task is lost, or if a third of the lease passes first. */
   async progress(progress: unknown): Promise<void> {
     const totalMs = Math.min(this.#lease.untilMs(1), this.#lease.lengthMs / 3);
+    const report = (token?: number) => this.#call("POST", "progress", { token, progress }, undefined, totalMs);
     try {
-      await this.#call("POST", "progress", { progress }, undefined, totalMs);
+      await report(this.token).catch((error) => {
+        // A node of version 0.3 refuses the token.
+        if (error instanceof Refused && error.code === "bad-json") return report();
+        throw error;
+      });
     } catch (error) {
-      this.#nodes.warn(`dropped a progress report: ${temporary(error).message}`);
+      const cause = error instanceof Refused && error.code === "not-holder" ? error : temporary(error);
+      this.#nodes.warn(`dropped a progress report: ${cause.message}`);
     }
   }
 

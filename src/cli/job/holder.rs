@@ -25,14 +25,16 @@ pub const LOCK: &str = "FOLKMOOT_LOCK";
 pub const PERIOD: &str = "FOLKMOOT_PERIOD";
 pub const QUEUE: &str = "FOLKMOOT_QUEUE";
 pub const TASK: &str = "FOLKMOOT_TASK";
+/// The fencing token of the task. Unlike [`FENCING_TOKEN`], it survives a `lock run` inside the task's command.
+pub const TASK_FENCING_TOKEN: &str = "FOLKMOOT_TASK_FENCING_TOKEN";
 pub const ATTEMPT: &str = "FOLKMOOT_ATTEMPT";
 pub const RESULTS_FILE: &str = "FOLKMOOT_RESULTS_FILE";
 pub const VM: &str = "FOLKMOOT_VM";
 pub const WORKER: &str = "FOLKMOOT_WORKER";
 const WRITES_MISSING: &str = "FOLKMOOT_WRITES_MAY_BE_MISSING";
 /// All variables that a command can get.
-pub const VARIABLES: [&str; 10] =
-    [FENCING_TOKEN, LOCK, PERIOD, QUEUE, TASK, ATTEMPT, RESULTS_FILE, VM, WORKER, WRITES_MISSING];
+pub const VARIABLES: [&str; 11] =
+    [FENCING_TOKEN, LOCK, PERIOD, QUEUE, TASK, TASK_FENCING_TOKEN, ATTEMPT, RESULTS_FILE, VM, WORKER, WRITES_MISSING];
 
 /// The holder tries this long to report the end of a command. It is enough for the restart of a node.
 pub const REPORT_TIME: Duration = Duration::from_secs(60);

@@ -16,7 +16,7 @@ mod result;
 mod standby;
 mod vm;
 
-pub use holder::VARIABLES;
+pub use holder::{TASK, TASK_FENCING_TOKEN, VARIABLES};
 pub use lock::{RunArgs, run};
 pub use once::list_runs;
 pub use queue::{WorkArgs, work};

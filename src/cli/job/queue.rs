@@ -21,7 +21,8 @@ use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
 use super::holder::{
-    ATTEMPT, Job, JobOutcome, QUEUE, REPORT_TIME, RESULTS_FILE, TASK, cannot_start, parse_lease, writes_variable,
+    ATTEMPT, Job, JobOutcome, QUEUE, REPORT_TIME, RESULTS_FILE, TASK, TASK_FENCING_TOKEN, cannot_start, parse_lease,
+    writes_variable,
 };
 use super::result::{Captured, payload_file, results_file};
 use crate::config::host_name;
@@ -262,6 +263,7 @@ impl Worker {
             variables: vec![
                 (QUEUE, task.queue.clone()),
                 (TASK, task.id.clone()),
+                (TASK_FENCING_TOKEN, holding.token().to_string()),
                 (ATTEMPT, task.attempt.to_string()),
                 (RESULTS_FILE, results.as_ref().map(|path| path.display().to_string()).unwrap_or_default()),
                 writes_variable(*writes_may_be_missing),

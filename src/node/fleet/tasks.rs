@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use folkmoot_contract::QueueRetried;
 use folkmoot_core::document::Address;
 
+use folkmoot_fleet::leases::read_lock;
 pub use folkmoot_fleet::tasks::queue_index::Depth;
 use folkmoot_fleet::tasks::queue_index::{QueueActivity, QueueIndex};
 use folkmoot_fleet::tasks::working::address;
@@ -23,6 +24,7 @@ use crate::cluster::lock::{LockGuard, keep};
 use crate::data::DataNode;
 use crate::data::read::page;
 use crate::data::watch::{Open, WatchError};
+use crate::data::write::decision::DecideError;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteError};
 use crate::runtime::watchers::Wants;
 
@@ -202,10 +204,19 @@ impl Tasks {
         keep(&self.0.host, &claim.grant, claim.lease)
     }
 
-    /// Reports the progress of a task, as any JSON value.
-    pub async fn progress(&self, id: &str, progress: Json) -> Result<Receipt, TaskError> {
+    /// Reports the progress of a task, as any JSON value. With the `token` of the claim, this first asks a quorum, and
+    /// fails if the worker has lost the task. Without one, it needs no quorum.
+    pub async fn progress(&self, id: &str, token: Option<u64>, progress: Json) -> Result<Receipt, TaskError> {
         self.get(id)?;
-        let write = DocumentWrite::edit(address(id)?, vec![Task::progress(progress)]);
+        let address = address(id)?;
+        if let Some(token) = token {
+            // This node's copy cannot tell: a worker usually loses its task because its node is cut off.
+            let lock = read_lock(&self.0.host, address.as_str()).await?;
+            if lock.token != token || lock.held.is_none() {
+                return Err(DecideError::NotHolder { address, token, now: lock.token }.into());
+            }
+        }
+        let write = DocumentWrite::edit(address, vec![Task::progress(progress)]);
         Ok(self.0.host.keep_up(vec![write], Durability::Local).await?)
     }
 }

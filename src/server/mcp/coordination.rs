@@ -155,14 +155,18 @@ pub(super) struct ReportProgress {
 }
 
 pub(super) async fn report_progress(call: Call, ReportProgress { id, token, progress }: ReportProgress) -> ToolResult {
-    let (path, token) = (format!("/v1/tasks/{}", segment(&id)?), json!({ "token": token }));
-    // Renew first, so that an agent that has lost its task reports nothing.
-    let renewed: TaskRenewed = call.send(Method::PUT, &format!("{path}/claim"), token.clone()).await?;
+    let path = format!("/v1/tasks/{}", segment(&id)?);
+    let renewed: TaskRenewed = call.send(Method::PUT, &format!("{path}/claim"), json!({ "token": token })).await?;
     let answer = keep(&call, Held::Task(id), renewed.token, renewed.expires_in_ms, json!({ "cancel": renewed.cancel }));
     if !renewed.cancel && call.get::<Task>(&path, Value::Null).await?.state == TaskState::Claimed {
-        call.post::<IgnoredAny>(&format!("{path}/start"), token).await?;
+        call.post::<IgnoredAny>(&format!("{path}/start"), json!({ "token": token })).await?;
     }
-    call.post::<IgnoredAny>(&format!("{path}/progress"), json!({ "progress": progress })).await?;
+    let path = format!("{path}/progress");
+    match call.post::<IgnoredAny>(&path, json!({ "token": token, "progress": progress })).await {
+        // A node of version 0.3 refuses the field.
+        Err(failure) if failure.is("bad-json") => call.post(&path, json!({ "progress": progress })).await?,
+        reported => reported?,
+    };
     Ok(answer.into())
 }
 

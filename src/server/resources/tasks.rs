@@ -107,10 +107,11 @@ pub(crate) fn operations(api: &mut Operations) {
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
         .description(
-            "Reports the worker's progress, as any JSON value. This needs no quorum and no token, so a worker that has \
-             lost the task can still overwrite the progress.",
+            "Reports the worker's progress, as any JSON value. With `token`, the node first asks a quorum, and \
+             refuses the report of a worker that has lost the task. Without it, the request needs no quorum.",
         )
-        .problems_of(WRITES);
+        .problems_of(WRITES)
+        .problems_of(&[OF_QUORUMS, &[Kind::NotHolder]]);
     api.on("POST /v1/tasks/{id}/complete", "completeTask", complete)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .hands_over_at_once()
@@ -312,8 +313,11 @@ async fn start(req: ApiRequest, FencingToken { token }: FencingToken) -> Handler
     Ok(req.node.tasks().start(req.name(), token).await?)
 }
 
-async fn progress(req: ApiRequest, TaskProgress { progress }: TaskProgress) -> HandlerResult<Receipt> {
-    Ok(req.node.tasks().progress(req.name(), progress).await?)
+async fn progress(req: ApiRequest, TaskProgress { token, progress }: TaskProgress) -> HandlerResult<Receipt> {
+    if token.is_some() {
+        wait_for_task(&req).await?;
+    }
+    Ok(req.node.tasks().progress(req.name(), token, progress).await?)
 }
 
 async fn cancel(req: ApiRequest) -> HandlerResult<Task> {

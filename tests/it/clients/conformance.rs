@@ -100,11 +100,12 @@ impl Leases {
 
     async fn handle(
         &self,
-        TaskClaim { task, results, .. }: TaskClaim,
+        TaskClaim { task, results, token, .. }: TaskClaim,
         command: &Value,
     ) -> Result<Value, AttemptFailed> {
         // The script may cut the network before the answer arrives.
-        let _ = self.client.tasks().progress(&task.id, &TaskProgress { progress: task.attempt.into() }).await;
+        let report = TaskProgress { token: Some(token), progress: task.attempt.into() };
+        let _ = self.client.tasks().progress(&task.id, &report).await;
         match task.payload.as_str().unwrap() {
             "raise" => return Err(AttemptFailed { error: "raised".into(), retry: true }),
             "count" => count(&self.session, text(command, "queue")).await?,

@@ -56,6 +56,12 @@ async fn a_task_is_claimed_failed_and_completed_by_another_worker_over_http() {
     );
     let again = claim(&a, "elm", 20_000, 5_000).await;
     assert!(again["token"].as_u64().unwrap() > token, "{again}");
+    let report = async |token: &Value, progress: u32| {
+        a.post("/v1/tasks/t%2F1/progress", json!({ "token": token, "progress": progress })).await
+    };
+    report(&again["token"], 50).await.ok();
+    report(&claimed["token"], 41).await.refused(409, "not-holder");
+    assert_eq!(task(&a, "t%2F1").await["progress"], 50);
     let end = json!({ "token": again["token"], "result": { "sent": true } });
     let done = b.post("/v1/tasks/t%2F1/complete", end.clone()).await.ok();
     assert_eq!(
@@ -65,6 +71,7 @@ async fn a_task_is_claimed_failed_and_completed_by_another_worker_over_http() {
     assert_eq!(c.post("/v1/tasks/t%2F1/complete", end).await.ok()["state"], "done", "a repeated request succeeds");
     let stale = c.post("/v1/tasks/t%2F1/complete", json!({ "token": token })).await;
     stale.refused(409, "not-holder");
+    report(&again["token"], 60).await.refused(409, "not-holder");
     cluster.agree().await;
     for http in [&a, &b, &c] {
         assert_eq!(task(http, "t%2F1").await["state"], "done");

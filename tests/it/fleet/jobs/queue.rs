@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{Background, has_processes, line_in};
-use crate::harness::{Cluster, Node, Reaped, eventually, program};
+use crate::harness::{Cluster, Node, Reaped, eventually, program, program_path};
 
 /// Each payload is a text with a script.
 const RUNS_PAYLOAD: &str = r#"read -r line; eval "set -- $line"; eval "$1""#;
@@ -22,6 +22,20 @@ async fn create(node: &Node, id: &str, script: &str) {
 async fn outcome(node: &Node, id: &str) -> Value {
     let task = node.http.get(&format!("/v1/tasks/{id}")).await.ok();
     json!([task["state"], task["attempt"], if task["state"] == "done" { &task["result"] } else { &task["error"] }])
+}
+
+#[tokio::test]
+async fn a_command_reports_its_progress_under_the_token_of_its_task() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    create(node, "t", "").await;
+    // The second report comes after the command has ended its task itself.
+    let script = r#"FOLKMOOT_FENCING_TOKEN=99 "$0" task progress t 1
+        "$0" task complete t --token $FOLKMOOT_FENCING_TOKEN; "$0" task progress t 2"#;
+    let program = program_path();
+    node.cli(&["queue", "work", "q", "--until-empty", "--", "sh", "-c", script, program.to_str().unwrap()]).await;
+    let task = node.http.get("/v1/tasks/t").await.ok();
+    assert_eq!(json!([task["state"], task["progress"]]), json!(["done", 1]));
 }
 
 #[tokio::test]
