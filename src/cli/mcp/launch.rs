@@ -13,6 +13,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use folkmoot_client::Client;
+use folkmoot_contract::unix::probe;
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_node::store::ownership;
 use folkmoot_terminal::api::ApiArg;
@@ -51,6 +52,7 @@ pub(super) async fn connect(api: &ApiArg, output: Output) -> Result<Client, Erro
         let failed = |error: io::Error| Error::Failed(format!("cannot start a node in {}: {error}", dir.display()));
         match &mut child {
             None => {
+                local::node()?.socket.as_deref().map_or(Ok(()), |socket| check_access(socket, probe(socket)))?;
                 log_start = log.metadata().map_or(0, |log| log.len() as usize);
                 child = start(&dir).map_err(failed)?;
                 if child.is_some() {
@@ -121,6 +123,18 @@ pub(super) async fn stop(output: Output) -> Result<(), Error> {
     }
 }
 
+/// A socket that this process may not open can belong to a running node. A second node must not start beside it.
+fn check_access(socket: &Path, probed: io::Result<()>) -> Result<(), Error> {
+    match probed {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(Error::Failed(format!(
+            "cannot open the node's socket {}: {error}. Run this command as the user of that node and outside any \
+             sandbox, or name a node with --api",
+            socket.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
 fn data_dir() -> Result<PathBuf, Error> {
     let dir = config::data_dir()?;
     local::check_node_path(&dir, local::named_config()?.as_deref().map(Path::new))?;
@@ -172,4 +186,17 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
 
 fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied};
+
+    use super::*;
+
+    #[test]
+    fn a_node_is_started_for_a_missing_or_dead_socket_but_not_for_a_forbidden_one() {
+        let may_start = |kind: io::ErrorKind| check_access(Path::new("/api.sock"), Err(kind.into())).is_ok();
+        assert_eq!([NotFound, ConnectionRefused, PermissionDenied].map(may_start), [true, true, false]);
+    }
 }

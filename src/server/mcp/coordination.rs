@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::Method;
-use folkmoot_contract::{InboxItem, InboxPage, LockGrant, QueueClaim, Sent, TaskPushed, TaskRenewed, Tasks};
+use folkmoot_contract::{InboxItem, InboxPage, Lock, LockGrant, QueueClaim, Sent, TaskPushed, TaskRenewed, Tasks};
 use folkmoot_fleet::leases::WRITES_MAY_BE_MISSING;
 use folkmoot_fleet::tasks::{Blocker, Task, TaskState};
 use schemars::JsonSchema;
@@ -228,7 +228,20 @@ pub(super) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult
         Some(token) => (Method::PUT, json!({ "token": token })),
         None => (Method::POST, json!({ "holder": holder, "lease_ms": lease_ms, "wait_ms": wait_ms })),
     };
-    let grant: LockGrant = call.send(method, &lock_path(&name)?, request).await?;
+    let path = lock_path(&name)?;
+    // The voters keep the length with the grant, and a renewal cannot change it.
+    let granted_ms = match token.and(lease_seconds) {
+        Some(_) => call.get::<Lock>(&path, Value::Null).await?.lease_ms,
+        None => None,
+    };
+    let grant: LockGrant = call.send(method, &path, request).await?;
+    if let Some(granted_ms) = granted_ms.filter(|granted_ms| *granted_ms != lease_ms) {
+        call.warn(format!(
+            "the lease is renewed, but keeps its length of {} s. For another length, call release_lock, and then \
+             acquire_lock without a token",
+            granted_ms as f64 / 1e3
+        ));
+    }
     let answer = keep(&call, Held::Lock(name), grant.token, grant.expires_in_ms, json!({ "token": grant.token }));
     if grant.writes_may_be_missing {
         call.warn(WRITES_MAY_BE_MISSING.to_owned());

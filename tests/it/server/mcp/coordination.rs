@@ -71,3 +71,15 @@ async fn an_agent_is_warned_if_the_last_holder_of_its_lock_has_died() {
         assert_eq!(answer.to_string().contains("writes may be missing"), is_warned, "{answer}");
     }
 }
+
+#[tokio::test]
+async fn an_agent_is_told_that_a_renewal_cannot_change_the_length_of_its_lease() {
+    let cluster = Cluster::voting(1).await;
+    let http = &cluster[0].http;
+    let grant = call(http, "acquire_lock", json!({ "name": "l", "holder": "ada", "lease_seconds": 100 })).await;
+    for (seconds, is_told) in [(100, false), (600, true)] {
+        let renew = json!({ "name": "l", "holder": "ada", "lease_seconds": seconds, "token": grant["token"] });
+        let answer = post(http, &[], request("acquire_lock", renew)).await.ok();
+        assert_eq!(answer.to_string().contains("keeps its length of 100 s"), is_told, "{answer}");
+    }
+}
