@@ -346,6 +346,9 @@ class AsyncioDriver(Driver):
 
         self._tasks.add(task := self.loop().create_task(call()))
         task.add_done_callback(on_end)
+        if is_lasting:
+            # Lasting work outlives the cancel at the end of `asyncio.run`. asyncio would report that as a bug.
+            setattr(task, "_log_destroy_pending", False)
         return flag
 
     async def handle(self, handler: Callable[[], Any], outcome: Flag[Any], stop: Flag[Any]) -> None:

@@ -25,6 +25,7 @@ from .errors import FolkmootError, NodeGone, OutcomeUnknown, QueueFull, Refused,
 from .errors import is_full, is_lasting, is_temporary
 from .nodes import CLOCK, DECISION_TIME, Nodes
 from .request import Answer, Request
+from .session import log
 from .wire import SILENCE_MAX
 
 T = TypeVar("T")
@@ -75,6 +76,11 @@ class Writes:
 
     def __len__(self) -> int:
         return len(self._arrivals) + len(self._backlog)
+
+    def __del__(self) -> None:
+        if self._driver is not BLOCKING and (count := len(self)):
+            advice = "use `async with`, or await `flush` before the end"
+            log.warning("the event loop has ended with %d queued writes, which may be lost: %s", count, advice)
 
     def add(self, request: Request, parse: Callable[[Any], T], priority: Priority = "normal") -> asyncio.Future[T]:
         if self.nodes.closed:

@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import subprocess
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -279,3 +280,17 @@ def test_a_task_that_keeps_writing_does_not_block_the_end(node: Node, monkeypatc
 
     monkeypatch.setattr(node, "send", send_slowly)
     asyncio.run(main())
+
+
+def test_a_program_that_ends_with_queued_writes_gets_one_plain_warning() -> None:
+    program = """if True:
+        import asyncio, folkmoot, socket
+        silent = socket.create_server(("127.0.0.1", 0))
+        async def main():
+            client = folkmoot.AsyncClient(f"http://127.0.0.1:{silent.getsockname()[1]}")
+            client.put("a/1", {}), client.put("a/2", {})
+            await asyncio.sleep(0)
+        asyncio.run(main())
+    """
+    said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stderr
+    assert len(said.splitlines()) == 1 and "2 queued writes" in said, said
