@@ -188,8 +188,8 @@ pub struct RestoreArgs {
     dry_run: bool,
     /// Accept a time in the future, or a time at which the history is incomplete. Documents that the history lacks are
     /// then deleted. Also restore documents that have writes with a time in the future. The undo cannot bring their
-    /// values back. Also restore counters and texts if the node cannot reach a majority, and a schema or policy that
-    /// would delete documents or affect many of them
+    /// values back. Also restore `text` and `json` fields if the node cannot reach a majority, and a schema or policy
+    /// that would delete documents or affect many of them
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -212,7 +212,7 @@ pub struct RestoreRequest {
     #[serde(default)]
     pub dry_run: bool,
     /// Accept a time in the future, or a time at which the history is incomplete. Also restore documents that have
-    /// writes with a time in the future. Also restore counters and texts if the node cannot reach a majority,
+    /// writes with a time in the future. Also restore `text` and `json` fields if the node cannot reach a majority,
     /// and a schema or policy that would delete documents or affect many of them.
     #[serde(default)]
     pub force: bool,

@@ -157,6 +157,12 @@ impl Error {
             Self::Client(folkmoot_client::Error::Refused(problem)) if problem.kind() == Some(ProblemKind::BadQuery) => {
                 text.lines().map(|line| line.escaped().into_owned()).collect::<Vec<_>>().join("\n  ")
             }
+            // The node names a flag together with its field in the API, which is of no use here.
+            Self::Client(folkmoot_client::Error::Refused(_)) => {
+                let text =
+                    text.replace("`--wait` (`wait_ms`)", "`--wait`").replace("`--request` (`request`)", "`--request`");
+                text.escaped().into_owned()
+            }
             _ => text.escaped().into_owned(),
         })
     }

@@ -397,8 +397,8 @@ impl ParsedRequest {
     pub async fn wait(&self, wait_ms: u64) -> Result<Duration, Problem> {
         if wait_ms > WAIT_MS_MAX {
             let detail = format!(
-                "a request can wait for at most {} s (`--wait`, `wait_ms`). To wait longer, repeat the request. For a \
-                 lock, repeat it with the same `--request` (`request`)",
+                "a request can wait for at most {} s with `--wait` (`wait_ms`). To wait longer, repeat the request. \
+                 For a lock, repeat it with the same `--request` (`request`)",
                 WAIT_MS_MAX / 1_000
             );
             return Err(Problem::new(Kind::BadParameter, detail));

@@ -222,6 +222,15 @@ impl From<WriteError> for Problem {
                 advised(Kind::Held, "stop it first (`folkmoot vm stop`)").with("holder", host)
             }
             WriteError::Plan { error: PlanError::Missing, .. } => Self::new(Kind::NotFound, said),
+            // The error does not name the document, and the advice of the core is wrong for built-in collections.
+            WriteError::Plan { error: PlanError::ByBallot { field }, .. } => {
+                let detail = format!(
+                    "field `{field}` is of type quorum: a majority of the voters decides it; nothing was written. \
+                     Change a task with `folkmoot task …`, and a VM with `folkmoot vm …`. In your own collections, use \
+                     `folkmoot patch --durability quorum`, and write other fields separately"
+                );
+                Self::new(Kind::DoesNotFit, detail).with("field", field)
+            }
             WriteError::Plan { error, .. } => {
                 let problem = Self::new(Kind::DoesNotFit, said);
                 match field_of(&error) {
@@ -316,7 +325,6 @@ fn field_of(error: &PlanError) -> Option<&str> {
         | PlanError::Edit { field, .. }
         | PlanError::Count { field, .. }
         | PlanError::AlreadyWritten { field }
-        | PlanError::ByBallot { field }
         | PlanError::GrowOnly { field }
         | PlanError::TwoNames { field }
         | PlanError::Misfit { field, .. }

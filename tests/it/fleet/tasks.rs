@@ -47,7 +47,8 @@ async fn a_task_is_claimed_failed_and_completed_by_another_worker_over_http() {
     let extended = c.ask("PUT", "/v1/tasks/t%2F1/claim", &[], json!({ "token": token })).await.ok();
     assert_eq!(extended["cancel"], false);
     // Other writes of decided fields are refused.
-    b.ask("PATCH", "/v1/docs/tasks/t%2F1", &[], json!({ "state": "done" })).await.refused(422, "does-not-fit");
+    let patched = b.ask("PATCH", "/v1/docs/tasks/t%2F1", &[], json!({ "state": "done" })).await;
+    assert!(patched.refused(422, "does-not-fit").contains("`folkmoot task …`"), "{patched:?}");
 
     let failed = c.post("/v1/tasks/t%2F1/fail", json!({ "token": token, "error": "no route" })).await.ok();
     assert_eq!(
