@@ -2,6 +2,7 @@
 
 mod timer;
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use self::timer::CommitTimer;
@@ -93,9 +94,14 @@ impl Outbox {
             return;
         }
         if self.incidents.len() == self.incidents_max {
-            // Drop the oldest event. The alert of a lasting incident would be resolved although its cause remains.
-            let oldest = self.incidents.iter().position(|(_, known)| !known.lasts());
-            self.incidents.remove(oldest.unwrap_or(0));
+            // The alert of a lasting incident would be resolved although its cause remains. So the oldest event goes
+            // first, and then the oldest incident of the most frequent kind, whose alert the others keep alive.
+            let kinds = || self.incidents.iter().map(|(_, known)| known.kind());
+            let frequency = |kind: &str| kinds().filter(|other| *other == kind).count();
+            let event = self.incidents.iter().position(|(_, known)| !known.lasts());
+            let common = || Some(kinds().enumerate().min_by_key(|(_, kind)| Reverse(frequency(kind)))?.0);
+            let dropped = event.or_else(common).unwrap_or(0);
+            self.incidents.remove(dropped);
         }
         self.incidents.push_back((now.wall_ms, incident.clone()));
         self.unrecorded.push((now.wall_ms, incident.clone()));

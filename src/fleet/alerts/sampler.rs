@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::engine::incident::{Incident, NodeIdText, ReplicaIdText};
-use folkmoot_core::engine::members::fence::{Fence, FenceState};
 use folkmoot_core::engine::members::gate::FEATURE_LEVEL;
 use folkmoot_core::engine::members::peer::Peer;
 use folkmoot_core::engine::paxos::QuorumError;
@@ -64,8 +63,6 @@ pub struct Sampler {
     connected_ms: BTreeMap<NodeId, (u64, u64)>,
     /// The replica's incidents at the last sample.
     seen: Vec<(u64, Incident)>,
-    /// True once the replica's list of incidents has been full. From then on, it may lack the incident of a fence.
-    has_overflowed: bool,
 }
 
 impl Sampler {
@@ -88,13 +85,12 @@ impl Sampler {
     /// The replica keeps most incidents until it stops. Only a new or lasting incident is a condition.
     fn incidents(&mut self, replica: &Replica) -> Vec<Condition> {
         let seen = std::mem::replace(&mut self.seen, replica.incidents().cloned().collect());
-        self.has_overflowed |= self.seen.len() >= replica.config().limits.incidents;
-        let displaced = if self.has_overflowed { displaced_fences(replica) } else { Vec::new() };
         let id = |text: &ReplicaIdText| text.0.parse::<ReplicaId>().ok();
         let runs =
             |id: &ReplicaId| *id == replica.id() || connected(replica).any(|(_, peer)| peer.replica == Some(*id));
         let host = |peer: &NodeIdText| peer.0.parse().map_or_else(|_| peer.0.clone(), |node| name_of(replica, &node));
-        let condition = |(incident, is_new): (&Incident, bool)| {
+        let condition = |raised: &(u64, Incident)| {
+            let (incident, is_new) = (&raised.1, !seen.contains(raised));
             let (subject, holds) = match incident {
                 // `measure_clocks` reports these. It also works while nobody writes.
                 Incident::Skewed { .. } | Incident::ClockBehind { .. } => return None,
@@ -126,8 +122,7 @@ impl Sampler {
             }
             Some(condition)
         };
-        let listed = replica.incidents().map(|raised| (&raised.1, !seen.contains(raised)));
-        listed.chain(displaced.iter().map(|incident| (incident, false))).filter_map(condition).collect()
+        replica.incidents().filter_map(condition).collect()
     }
 
     fn measure_lag(&mut self, replica: &Replica, sample: &mut Sample, now: Now) {
@@ -151,19 +146,6 @@ impl Sampler {
             }
         }
     }
-}
-
-/// The incidents of the fences in force that the replica no longer lists. This visits every start of every member.
-fn displaced_fences(replica: &Replica) -> Vec<Incident> {
-    let fences = replica.state().replica_table().iter().filter_map(|(slot, id)| {
-        let Fence { seq, by, state, .. } = replica.fences().get(slot)?.clone();
-        match state {
-            FenceState::Fenced => Some(Incident::Fenced { replica: id.into(), seq, by }),
-            FenceState::Discarded => Some(Incident::Discarded { replica: id.into(), seq, by }),
-            FenceState::Released => None,
-        }
-    });
-    fences.filter(|incident| replica.incidents().all(|(_, listed)| listed != incident)).collect()
 }
 
 /// The members that have sent a heartbeat on their current link, and are not down.
