@@ -289,7 +289,7 @@ const AHEAD_MAX: usize = 64;
 
 /// Runs `work` for each number of `range` on `jobs` threads, and passes the results to `take` in order. No new work
 /// starts after `stop` is set.
-fn in_order<T: Send>(
+pub(super) fn in_order<T: Send>(
     range: RangeInclusive<u64>,
     jobs: usize,
     stop: &AtomicBool,
