@@ -40,6 +40,7 @@ pub async fn run(
     mut config: Config,
     encryption_key: Option<Secret>,
     mut restore: Option<CheckpointSource>,
+    short_retentions: bool,
     ready: impl FnOnce(&Ready, &Node) + Send,
     orders: watch::Receiver<Orders>,
 ) -> Result<(), RunError> {
@@ -47,7 +48,8 @@ pub async fn run(
     loop {
         let at_first = |line: &Ready, node: &Node| ready.take().into_iter().for_each(|ready| ready(line, node));
         let (once, bound) = (config.clone(), &mut config.settings.api);
-        match Box::pin(run_once(once, &encryption_key, restore.take(), at_first, orders.clone(), bound)).await {
+        let run = run_once(once, &encryption_key, restore.take(), short_retentions, at_first, orders.clone(), bound);
+        match Box::pin(run).await {
             Err(RunError::Forgotten) => {}
             ended => return ended,
         }
@@ -59,6 +61,7 @@ async fn run_once(
     Config { settings, given }: Config,
     encryption_key: &Option<Secret>,
     restore: Option<CheckpointSource>,
+    short_retentions: bool,
     ready: impl FnOnce(&Ready, &Node) + Send,
     mut orders: watch::Receiver<Orders>,
     bound: &mut SocketAddr,
@@ -82,7 +85,7 @@ async fn run_once(
     let address = listener.local_addr().map_err(|error| RunError::Failed(error.to_string()))?;
     *bound = address;
     let faults_file = std::env::var_os(FAULTS_FILE_VARIABLE).filter(|_| settings.chaos).map(Into::into);
-    let builder = setup.into_builder()?.faults_file(faults_file);
+    let builder = setup.into_builder()?.faults_file(faults_file).short_retentions(short_retentions);
     let builder = encryption_key.as_deref().into_iter().fold(builder, Builder::encryption_key);
     let node = restore.into_iter().fold(builder, Builder::restore).start().await?;
     if encryption_key.is_some() {

@@ -71,6 +71,9 @@ pub struct RunArgs {
     /// Rotate this file when it is full. Stderr must append to it.
     #[arg(long, value_name = "FILE", hide = true)]
     pub rotate_log: Option<PathBuf>,
+    /// Shorten the retentions that have no setting to minutes, so that a test can see their end.
+    #[arg(long, hide = true)]
+    pub short_retentions: bool,
 }
 
 pub async fn run(args: RunArgs, output: Output) -> Result<(), Error> {
@@ -117,7 +120,7 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
         node.data().supervisor().spawn("signals", Ends::WithNode, async { _ = signals.await });
         announce(ready, node, output);
     };
-    let ended = daemon::run(config, key, restore, on_ready, received).await;
+    let ended = daemon::run(config, key, restore, args.short_retentions, on_ready, received).await;
     log::flush();
     Ok(ended?)
 }

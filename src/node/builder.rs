@@ -252,6 +252,16 @@ impl Builder {
         self
     }
 
+    /// Shortens the retentions that have no setting, in their usual order, so that all of them end within a trial.
+    #[doc(hidden)]
+    pub fn short_retentions(mut self, on: bool) -> Self {
+        if on {
+            let [away_ms, leftovers_ms, departed_ms] = [5, 8, 10].map(|minutes| minutes * 60_000);
+            self.limits = Limits { away_ms, leftovers_ms, departed_ms, kept_log_bytes: 2 << 20, ..self.limits };
+        }
+        self
+    }
+
     /// Lets the node compute vectors for knowledge, for the memory of agents, and for searches by a text.
     pub fn embeddings(mut self, endpoint: EmbeddingsEndpoint) -> Self {
         self.embeddings = Some(endpoint);

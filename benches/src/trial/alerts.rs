@@ -29,6 +29,7 @@ struct Alert {
     state: String,
     text: String,
     at: u64,
+    resolved_at: Option<u64>,
     /// The first unreachable members of a `partition`.
     #[serde(default)]
     hosts: Vec<String>,
@@ -76,7 +77,8 @@ impl Alerts {
         for (alert, at_ms) in firing.chain(resolved).filter(|(_, at_ms)| *at_ms >= self.start_ms.get()) {
             let Alert { kind, subject, text, at, .. } = alert;
             let has_cause = match kind.as_str() {
-                "partition" => self.explains_partition(roles, host, alert, at_ms),
+                // This alert can last for many rounds, and names the members that were missing at its end.
+                "partition" => self.explains_partition(roles, host, alert, alert.resolved_at.unwrap_or(at_ms)),
                 _ => self.any_fault(at_ms, |fault| explains(fault, roles, host, alert)),
             };
             if !self.recorded.borrow_mut().insert(format!("{host} {kind} {subject} {at} {has_cause}")) {

@@ -22,11 +22,24 @@ use super::vms::Vms;
 use super::writes::Writes;
 use super::{report, tasks};
 
+/// With the default retentions, a node grows for a month, which would hide a leak. These all end in the first third of
+/// the hour.
+pub(super) const RETENTIONS: [&str; 7] = [
+    "--history-age=10m",
+    "--idempotency-age=10m",
+    "--forget-after=5m",
+    "--keep-last=2",
+    "--keep-hourly=0",
+    "--keep-daily=0",
+    "--short-retentions",
+];
+
 /// Run a fleet of 60 real nodes for an hour, with faults, and check it
 ///
-/// The nodes have the default settings. One member is off, two are behind NAT, and one has a link of 1 Mbit/s. In each
-/// round, a host crashes, restarts or is replaced, the network splits, and all ephemeral hosts are replaced. The load
-/// is a cluster trace, with supervised VMs, workers, merges and discovery.
+/// The nodes have the default settings, except that no retention is longer than ten minutes. One member is off, two are
+/// behind NAT, and one has a link of 1 Mbit/s. In each round, a host crashes, restarts or is replaced, the network
+/// splits, and all ephemeral hosts are replaced. The load is a cluster trace, with supervised VMs, workers, merges and
+/// discovery.
 ///
 /// The command needs root, iproute2 and nftables. It prints each violation at once, and goes on. It writes the page
 /// DIR/trial.md after each round, and after Ctrl-C. The exit code is 9 if a check fails.
@@ -102,7 +115,7 @@ fn build(args: &TrialArgs, output: Output) -> Result<Trial<'_>, Error> {
         dir: directory(Some(out.join("hosts")))?.0,
         host_report: true,
         program: Some(program.clone()),
-        flags: vec!["--check-targets=198.18.0.0/15".to_owned()],
+        flags: RETENTIONS.into_iter().chain(["--check-targets=198.18.0.0/15"]).map(String::from).collect(),
         // A member that has been off for long has lost its vote.
         node_flags: ephemeral.chain([(roles.off(), "--vote=off".to_owned())]).collect(),
         ..Plan::default()

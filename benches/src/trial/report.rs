@@ -2,6 +2,7 @@
 
 use folkmoot_terminal::exit::Error;
 
+use super::command::RETENTIONS;
 use super::fault::{name, names};
 use super::journal::Verdict;
 use super::round::Trial;
@@ -30,7 +31,8 @@ pub fn write(trial: &Trial, state: &str) -> Result<Page, Error> {
             args.round().as_secs(),
             args.rate
         ),
-        format!("Ephemeral: {} hosts. All other settings are the defaults.", roles.ephemeral().len()),
+        format!("Ephemeral: {} hosts.", roles.ephemeral().len()),
+        format!("Retentions: `{}`. All other settings are the defaults.", RETENTIONS.join(" ")),
     ]);
     page.heading("Checks");
     page.table(&["result", "claim", "found right", "violations"], &verdicts.iter().map(check).collect::<Vec<_>>());
