@@ -70,7 +70,8 @@ async fn metrics(req: ApiRequest) -> HandlerResult {
 }
 
 /// The labels whose values come from documents, each with the collection of these documents.
-const LABELS_OF_DOCUMENTS: [(&str, &str); 2] = [("service=\"", "services"), ("worker=\"", "workers")];
+const LABELS_OF_DOCUMENTS: [(&str, &str); 3] =
+    [("policy=\"", "policies"), ("service=\"", "services"), ("worker=\"", "workers")];
 
 /// Leaves out the series that name documents which the caller must not list.
 fn visible(text: String, caller: &Caller) -> String {

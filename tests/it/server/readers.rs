@@ -37,6 +37,9 @@ async fn filled() -> Cluster {
     http.ask("PUT", "/v1/workers/hidden", &[], json!({})).await.ok();
     http.post("/v1/workers/hidden/metrics", json!({ "metrics": { "hidden": 1 } })).await.ok();
     http.ask("PUT", "/v1/services/hidden", &[], json!({ "check": { "tcp": closed } })).await.ok();
+    http.put("policies/hidden", json!({ "definition": { "rules": [{ "name": "all", "resolver": "max" }] } }))
+        .await
+        .ok();
     http.post("/v1/checkpoints", json!({})).await.ok();
     let metrics = async || String::from_utf8(http.get("/metrics").await.body).unwrap();
     eventually("a metric of the service", metrics, |text| text.contains("hidden")).await;
