@@ -179,9 +179,16 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
         TaskCommand::Start(HoldArgs { id, token }) => tell(tasks.start(&id, token).await?),
         TaskCommand::Progress { id, progress, token } => {
             let inherited = variable(job::TASK_FENCING_TOKEN).filter(|_| variable(job::TASK).as_ref() == Some(&id));
-            let token = token.or_else(|| inherited?.parse().ok());
-            let request = TaskProgress { token, progress: input::value(&progress)? };
-            output.either(&tasks.progress(&id, &request).await?, || format!("task {id} is at {progress}"))
+            let inherited = inherited.filter(|_| token.is_none()).and_then(|token| token.parse().ok());
+            let request = TaskProgress { token: token.or(inherited), progress: input::value(&progress)? };
+            match tasks.progress(&id, &request).await {
+                // A script with `set -e` must not fail its task because the voters were away for a moment.
+                Err(error) if inherited.is_some() && error.is_temporary() => {
+                    output.say(format!("warning: dropped a progress report: {error}"));
+                    Ok(())
+                }
+                receipt => output.either(&receipt?, || format!("task {id} is at {progress}")),
+            }
         }
         TaskCommand::Complete { held: HoldArgs { id, token }, result } => {
             tell(tasks.complete(&id, &TaskResult { token, result: input::value(&result)? }).await?)

@@ -102,8 +102,12 @@ impl ApiArg {
     }
 
     /// The variables that lead a child process to the node of these flags, from any working directory. `client` is the
-    /// result of [`ApiArg::client`]. The secret in `--connect-file` stays out of the environment.
+    /// result of [`ApiArg::client`].
     pub fn variables(&self, client: &Client) -> Vec<(&'static str, String)> {
+        // The secret in this file stays out of the environment, and the node would refuse the child without it.
+        if self.connect_file.is_some() {
+            return Vec::new();
+        }
         let absolute = |path: &Path| std::path::absolute(path).as_deref().unwrap_or(path).display().to_string();
         // The client has completed the URL. The clients for other languages do not accept all short forms.
         let api = self.url.as_ref().map(|_| match client.api().strip_prefix("unix:") {
@@ -187,7 +191,7 @@ mod tests {
     #[test]
     fn a_child_gets_complete_addresses_and_absolute_paths_but_no_secret() {
         let variables = |api: &str, ca_file: Option<&str>| {
-            let (url, connect_file) = (Some(api.to_owned()), Some("secret".into()));
+            let (url, connect_file) = (Some(api.to_owned()), None);
             ApiArg { url, connect_file, ca_file: ca_file.map(PathBuf::from) }.variables(&Client::new(api).unwrap())
         };
         assert_eq!(variables("7201", None), [("FOLKMOOT_API", "http://127.0.0.1:7201".to_owned())]);
@@ -195,6 +199,9 @@ mod tests {
         let absolute =
             [("FOLKMOOT_API", format!("unix:{here}/a.sock")), ("FOLKMOOT_CA_FILE", format!("{here}/ca.pem"))];
         assert_eq!(variables("unix:a.sock", Some("ca.pem")), absolute);
-        assert!(ApiArg::default().variables(&Client::new("7201").unwrap()).is_empty());
+        let with_secret = ApiArg { url: Some("7201".into()), connect_file: Some("secret".into()), ca_file: None };
+        for flags in [ApiArg::default(), with_secret] {
+            assert!(flags.variables(&Client::new("7201").unwrap()).is_empty());
+        }
     }
 }
