@@ -140,9 +140,9 @@ impl<'a> MembershipView<'a> {
 }
 
 impl Membership {
-    /// Computes both clocks again.
-    pub fn update_clocks(&mut self, cx: &Context<'_>) {
-        self.update_away(cx);
+    /// Computes both clocks again. `is_beyond_fence` is true if this node has own ops that a fence bars.
+    pub fn update_clocks(&mut self, is_beyond_fence: bool, cx: &Context<'_>) {
+        self.update_away(is_beyond_fence, cx);
         let is_lost_at_once = |node: &NodeId| match cx.peers.get(node) {
             Some(peer) => peer.link.is_none() && peer.durable.get(cx.own.slot) == 0,
             None => self.unreachable.contains(node),
@@ -154,9 +154,9 @@ impl Membership {
     }
 
     /// A member is away if it is off or cut off, but also if its disk hangs. So the test is its progress, not its link.
-    fn update_away(&mut self, cx: &Context<'_>) {
-        // A voter without a quorum may be the one that is away.
-        if !cx.electorate.votes_here() || !self.view(cx).has_quorum() {
+    fn update_away(&mut self, is_beyond_fence: bool, cx: &Context<'_>) {
+        // A voter without a quorum may be the one that is away. One beyond its fence has ops that all others refuse.
+        if !cx.electorate.votes_here() || !self.view(cx).has_quorum() || is_beyond_fence {
             self.overviews.deadlines.clear();
             return self.overviews.own.away.clear();
         }

@@ -289,6 +289,8 @@ pub struct Link {
     pub(in crate::engine) wire: Wire,
     /// The ops that this node reported to the peer as durable.
     pub reported: Clock,
+    /// The seqs that the peer has reported, but that a fence keeps out of [`Peer::durable`] so far.
+    pub(in crate::engine) beyond_fence: BTreeMap<Slot, u64>,
     /// The time in the peer's last heartbeat, in ms of the peer's clock.
     pub echo_ms: u64,
     /// The next value of [`Peer::synced_ms`], and the ops that this node needs for it.
@@ -337,6 +339,7 @@ impl Link {
             has_data: false,
             wire: Wire::default(),
             reported: Clock::new(),
+            beyond_fence: BTreeMap::new(),
             echo_ms: 0,
             syncing: None,
             overview: None,

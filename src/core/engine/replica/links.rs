@@ -1,5 +1,6 @@
 //! Routes the events and the messages of links.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::lend;
@@ -332,8 +333,20 @@ impl Replica {
         report.iter().for_each(|(slot, seq)| check_own_replica(peer, *slot, *seq, &mut lend!(links, self, now)));
         let Some(record) = self.peers.get_mut(&peer) else { return };
         self.consensus.note_evidence(peer, record, report, self.state.replica_table());
-        let limited = report.iter().map(|&(slot, seq)| (slot, self.fences.limit_report(&peer, slot, seq, &self.state)));
+        // The peer reports each seq only once. But the limit rises with a release, or if another member has the ops.
+        let earlier = record.link.as_mut().map(|link| std::mem::take(&mut link.beyond_fence)).unwrap_or_default();
+        let mut beyond_fence = BTreeMap::new();
+        let limited = earlier.into_iter().chain(report.iter().copied()).map(|(slot, seq)| {
+            let limit = self.fences.limit_report(&peer, slot, seq, &self.state);
+            if limit < seq {
+                beyond_fence.insert(slot, seq);
+            }
+            (slot, limit)
+        });
         record.on_report(limited, self.state.clock(), now);
+        if let Some(link) = &mut record.link {
+            link.beyond_fence = beyond_fence;
+        }
         self.out.emit(Event::Reported { peer });
     }
 

@@ -325,7 +325,8 @@ impl Replica {
         }
         if now.mono_us >= self.collect_due_us || self.config.hooks.rare() {
             self.collect_due_us = now.mono_us + self.config.limits.collect_ms * 1_000;
-            self.membership.update_clocks(&lend!(members, self, now));
+            let is_beyond_fence = self.fences.bars_write(0, &self.state).is_some();
+            self.membership.update_clocks(is_beyond_fence, &lend!(members, self, now));
             let room_bytes = self.writes.room_bytes(&self.state);
             self.collector.start(self.disk.durable(), room_bytes, &mut lend!(data, self, now));
         } else if self.collector.has_work(&self.state) {

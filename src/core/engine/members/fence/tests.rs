@@ -205,6 +205,53 @@ fn a_live_batch_that_one_member_applied_reaches_the_others_despite_the_fence() {
 }
 
 #[test]
+fn released_writes_become_stable_although_their_replica_has_ended() {
+    let (mut world, replica) = TestCluster::with_fenced_writer();
+    let written = world.replica(FENCED).state().clock().clone();
+    world.heal();
+    world.settle();
+    world.restart(FENCED, None);
+    world.settle();
+    assert_eq!(world.n([0, 1, FENCED]), [1, 1, 21]);
+    world.fence(1, &replica, FenceState::Released);
+    world.settle();
+    for node in [0, 1] {
+        assert!(world.replica(node).membership().stable().covers_all(&written), "at {node}");
+    }
+}
+
+#[test]
+fn writes_beyond_a_fence_become_stable_if_another_member_brings_them_later() {
+    let (mut world, replica) = TestCluster::with_writer(4);
+    world.partition(&[0, 1], &[FENCED, 3]);
+    world.fence(0, &replica, FenceState::Fenced);
+    world.incr(FENCED, "docs/a", 10);
+    let written = world.replica(FENCED).state().clock().clone();
+    world.settle();
+    world.heal_but(&[(0, 3), (1, 3)]);
+    world.settle();
+    assert_eq!(world.n([0, 1, 3]), [1, 1, 11]);
+    world.heal();
+    world.settle();
+    for node in [0, 1] {
+        assert!(world.replica(node).membership().stable().covers_all(&written), "at {node}");
+    }
+}
+
+#[test]
+fn nobody_is_away_for_lacking_the_quarantined_writes_of_a_voter() {
+    let (mut world, _) = TestCluster::with_fenced_writer();
+    world.nodes.iter_mut().for_each(|node| node.replica.config.limits.away_ms = 10_000);
+    world.heal();
+    world.run(40_000);
+    assert!(world.replica(FENCED).ballots().electorate().votes_here());
+    assert_eq!(world.n([0, 1, FENCED]), [1, 1, 21]);
+    for node in [0, 1, FENCED] {
+        assert!(world.replica(node).membership().away().is_empty(), "at {node}");
+    }
+}
+
+#[test]
 fn a_fence_allows_only_valid_state_transitions() {
     use FenceState::{Discarded, Fenced, Released};
     for (before, next, may) in [
