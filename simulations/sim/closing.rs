@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, Write};
+use folkmoot_core::engine::Input;
 use folkmoot_core::engine::members::eviction::NotLost;
-use folkmoot_core::engine::{Input, Replica};
 use folkmoot_fleet::members::{EvictError, evict};
 use folkmoot_fleet::tasks::Task;
 use folkmoot_fleet::{Host, workers};
@@ -191,15 +191,13 @@ impl Driver {
     }
 
     /// An operator does what two alerts advise. A round takes as many hours as a member's clock is behind, and a
-    /// replica that was ever fenced can count as away until its node is restarted. The operator also finishes
-    /// an upgrade, because nobody is forgotten while the gate is closed.
+    /// node whose writes were discarded cannot write until it is restarted. The operator also finishes an upgrade,
+    /// because nobody is forgotten while the gate is closed.
     fn follow_alerts(&mut self) {
-        let away = Vec::from_iter(self.world.staying_replicas().flat_map(|replica| replica.membership().away()));
         for host in self.world.stayers() {
             self.world.hosts[host].clock.offset_ms = 0;
             let was_behind = std::mem::take(&mut self.world.hosts[host].is_behind);
-            let is_stuck = |replica: &Replica| replica.check_unfenced().is_err() || away.contains(&replica.id().node);
-            if was_behind || self.world.hosts[host].replica().is_some_and(is_stuck) {
+            if was_behind || self.world.hosts[host].replica().is_some_and(|replica| replica.check_unfenced().is_err()) {
                 self.stop(host, false);
                 self.start(host);
             }
