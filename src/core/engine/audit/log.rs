@@ -247,6 +247,10 @@ impl Audit {
     }
 
     fn append(&mut self, entry: &Entry, cx: &mut Context<'_>) {
+        // All members record a conflict at the same moment, so a node's delay for its signed head begins only now.
+        if self.awaits_signed_head.is_none() && self.marked.is_none() {
+            self.due_ms = self.due_ms.max(cx.now.mono_ms());
+        }
         let appended = self.chain.append(entry);
         let skipped = cx.documents.config.planted(Mutant::AuditSkips) && appended.head.index % 5 == 4;
         self.keep(appended, skipped);

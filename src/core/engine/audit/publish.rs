@@ -91,7 +91,8 @@ impl Audit {
         }
     }
 
-    /// The extra delay of this node. It keeps nodes that started together from publishing their signed heads together.
+    /// The extra delay of this node. It keeps nodes that have started together, or have recorded the same event, from
+    /// publishing their signed heads together.
     fn spread_ms(&self, membership: &Membership) -> u64 {
         let [high, low, ..] = self.chain.node().0;
         let over_ms = (membership.members().present_len() as u64 * SPREAD_MS).min(SPREAD_MS_MAX);

@@ -10,7 +10,7 @@ use crate::engine::rows::persist::Tree;
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{Awaited, Limits};
 use crate::history::audit::retention::Retention;
-use crate::history::audit::{Kind, Query, Record};
+use crate::history::audit::{Entry, Kind, Query, Record};
 
 pub(super) fn records(world: &TestCluster, node: usize, kinds: &[Kind]) -> Vec<Record> {
     let query = Query { kinds: kinds.to_vec(), ..Query::default() };
@@ -289,6 +289,31 @@ fn a_tick_looks_for_old_records_once_a_minute_and_a_quiet_node_has_no_output() {
     }
     assert!((2..=3).contains(&looks.len()), "three minutes: {looks:?}");
     assert_eq!((node.out.drain().count(), audit.rows.take().len()), (0, 0));
+}
+
+#[test]
+fn the_members_of_a_quiet_cluster_do_not_all_publish_at_once_after_the_same_event() {
+    let delay_s = |n: u8| {
+        let mut node = Fixture::new(n);
+        node.add_member(node.own.id.node);
+        (0..200).for_each(|other| node.add_member(NodeId([other; 32])));
+        let mut audit = super::Audit::load(node.own.keys.clone(), Default::default());
+        audit.wake(None, 0, &mut lend!(audit, node, node.now));
+        audit.on_stored(audit.head().unwrap(), &mut lend!(audit, node, node.now));
+        node.pass(120_000);
+        let first = audit.next_signed_head(&mut lend!(audit, node, node.now));
+        audit.on_published(Some(first.unwrap()), node.now);
+        node.pass(600_000);
+        audit.record(Entry::new(Kind::PolicyChanged, "ada", node.now.wall_ms), &mut lend!(audit, node, node.now));
+        audit.on_stored(audit.head().unwrap(), &mut lend!(audit, node, node.now));
+        let is_due = |_: &u32| {
+            node.pass(1_000);
+            audit.next_signed_head(&mut lend!(audit, node, node.now)).is_some()
+        };
+        (1..=60).find(is_due).expect("a record is signed within a minute")
+    };
+    let delays = std::collections::BTreeSet::from_iter((1..=20).map(delay_s));
+    assert!(delays.len() >= 5, "200 members take turns for 10 s: {delays:?}");
 }
 
 #[test]
