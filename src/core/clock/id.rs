@@ -15,6 +15,11 @@ pub struct NodeId(pub [u8; 32]);
 const PEER_ID_HEADER: [u8; 6] = [0x00, 0x24, 0x08, 0x01, 0x12, 0x20];
 
 impl NodeId {
+    /// Reads the bytes of a libp2p peer id. Returns `None` unless they contain an ed25519 key.
+    pub fn from_peer_id(bytes: &[u8]) -> Option<Self> {
+        bytes.strip_prefix(&PEER_ID_HEADER)?.try_into().ok().map(Self)
+    }
+
     /// A hash of 64 bits. It stands for the node where its whole id would take too much room.
     pub fn key(&self) -> u64 {
         xxhash_rust::xxh3::xxh3_64(&self.0)
@@ -55,8 +60,7 @@ impl FromStr for NodeId {
             return Err(error());
         }
         let bytes = bs58::decode(text).into_vec().map_err(|_| error())?;
-        let key = bytes.strip_prefix(&PEER_ID_HEADER).ok_or_else(error)?;
-        Ok(Self(key.try_into().map_err(|_| error())?))
+        Self::from_peer_id(&bytes).ok_or_else(error)
     }
 }
 

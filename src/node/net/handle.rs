@@ -127,19 +127,23 @@ impl Handle {
     /// A peer needs no address in the book, because this node also tries the addresses that it discovers. Invalid
     /// addresses are ignored.
     pub fn set_book(&self, peers: BTreeMap<NodeId, Vec<String>>) {
-        let book = peers
-            .into_iter()
-            .map(|(peer, addresses)| {
-                let parsed = addresses.iter().filter_map(|text| match address::parse(text) {
+        // The node calls this for each change of a member's document, and hardly any of them changes an address.
+        let mut known = self.shared.book.lock();
+        known.retain(|peer, (texts, _)| peers.get(peer) == Some(&*texts));
+        for (peer, texts) in peers {
+            known.entry(peer).or_insert_with(|| {
+                let parsed = texts.iter().filter_map(|text| match address::parse(text) {
                     Ok((address, _)) => Some(address),
                     Err(error) => {
                         tracing::warn!(peer = %peer.short(), %error, "ignored an invalid address of a peer");
                         None
                     }
                 });
-                (peer, address::worth_dialling(parsed, None))
-            })
-            .collect();
+                let addresses = address::worth_dialling(parsed, None);
+                (texts, addresses)
+            });
+        }
+        let book = known.iter().map(|(peer, (_, addresses))| (*peer, addresses.clone())).collect();
         self.shared.planner.lock().set_book(book, self.shared.now_ms());
         self.shared.wake.notify_one();
     }

@@ -8,7 +8,7 @@ use crate::secret::Secret;
 
 /// `None` for a peer whose key is not ed25519.
 pub(super) fn node_id(peer: &PeerId) -> Option<NodeId> {
-    peer.to_base58().parse().ok()
+    NodeId::from_peer_id(&peer.to_bytes())
 }
 
 /// `None` if the 32 bytes are not a point on the curve: such a node cannot exist.

@@ -31,6 +31,9 @@ use super::statistics::Counters;
 /// A peer can report any text as its version. Real versions are much shorter.
 const VERSION_BYTES_MAX: usize = 64;
 
+/// The addresses of a peer as texts, and those of them that are worth dialling.
+type BookEntry = (Vec<String>, Vec<Multiaddr>);
+
 pub(super) struct Shared {
     pub config: Config,
     /// `None` if this network has no key. A running transport can replace its key, but cannot add or remove it.
@@ -46,6 +49,8 @@ pub(super) struct Shared {
     pub reach: Mutex<Reach>,
     /// Publishes the conclusion of `reach`.
     pub reachability: watch::Sender<Reachability>,
+    /// The address book, as the node gave it last.
+    pub book: Mutex<BTreeMap<NodeId, BookEntry>>,
     pub relays: Mutex<BTreeMap<NodeId, RelayRank>>,
     /// The members that a voter reaches, although this node does not.
     pub hidden: Mutex<BTreeSet<NodeId>>,
@@ -102,6 +107,7 @@ impl Shared {
             token: rand::random(),
             reach: Mutex::default(),
             reachability: watch::Sender::default(),
+            book: Mutex::default(),
             relays: Mutex::default(),
             hidden: Mutex::default(),
             strangers: AtomicUsize::new(0),
