@@ -214,13 +214,14 @@ impl Membership {
         founding == Founding::Ready && is_first
     }
 
-    /// Updates the links that this node needs. Call this before each round of heartbeats.
-    pub fn update_links(&mut self, cx: &mut Context<'_>) {
+    /// Updates the links that this node needs. Call this before each round of heartbeats. `has_session` tells
+    /// whether a catch-up or a repair with a peer is running.
+    pub fn update_links(&mut self, has_session: impl Fn(&NodeId) -> bool, cx: &mut Context<'_>) {
         self.select_overviews(cx);
         self.exchange_reach(cx);
         self.grow_tree(cx);
         self.note_wanted_links(cx);
-        self.close_spare_links(cx);
+        self.close_spare_links(has_session, cx);
     }
 
     /// `voters`: see `Consensus::version_to_report`.

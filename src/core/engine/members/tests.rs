@@ -7,10 +7,10 @@ use serde_json::json;
 use super::eviction::NotLost;
 use crate::clock::HybridTime;
 use crate::document::Write;
-use crate::engine::message::MemberAttributes;
+use crate::engine::message::{Lane, MemberAttributes, Message};
 use crate::engine::paxos::lock::RequestId;
 use crate::engine::test_cluster::TestCluster;
-use crate::engine::{Expiry, Input, Limits, Liveness};
+use crate::engine::{Event, Expiry, Input, Limits, Liveness};
 
 const NODES: usize = 12;
 const AWAY_MS: u64 = 30_000;
@@ -70,6 +70,38 @@ fn a_new_voter_is_alive_while_its_links_open_and_down_if_they_never_do() {
     };
     assert_eq!(run_without_dialling(3_000), [(false, false)].into());
     assert_eq!(run_without_dialling(6_000), [(true, true)].into());
+}
+
+#[test]
+fn a_spare_link_stays_until_its_catch_up_has_ended() {
+    let (mut world, source, receiver) = large();
+    let id = world.id(source);
+    let is_linked = |world: &TestCluster| world.replica(receiver).peers().established(&id).is_some();
+    world.heal();
+    world.run(9_000);
+    let now = world.now;
+    world.nodes[receiver].events.clear();
+    world.nodes[receiver].replica.with_sync(now, |sync, cx| sync.want_pull(id, cx));
+    world.carry_out(receiver);
+    // The chunks wait until the link is over ten seconds old, but not so long that the session stalls.
+    let mut held = Vec::new();
+    for _ in 0..20 {
+        (0..NODES).for_each(|node| world.sync(node));
+        while let Some((&(from, to), wire)) = world.wires.iter_mut().find(|(_, wire)| !wire.is_empty()) {
+            if (from, to) == (source, receiver) && Message::lane(&wire[0].1) == Lane::Data {
+                held.extend(wire.pop_front());
+            } else {
+                world.deliver(from, to);
+            }
+        }
+        world.pass(100);
+    }
+    assert!(is_linked(&world) && !held.is_empty());
+    held.into_iter().for_each(|(link, bytes)| world.input(receiver, Input::Message { peer: id, link, bytes }));
+    world.run(1_000);
+    let is_end = |event: &Event| matches!(event, Event::CaughtUp { peer, .. } if *peer == id);
+    assert!(world.nodes[receiver].events.iter().any(is_end));
+    assert!(!is_linked(&world));
 }
 
 #[test]

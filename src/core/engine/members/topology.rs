@@ -116,15 +116,16 @@ impl Membership {
         }
     }
 
-    /// Closes links that the tree does not need.
-    pub(super) fn close_spare_links(&self, cx: &mut Context<'_>) {
+    /// Closes links that the tree does not need. A link stays while it carries a catch-up: a new member cannot know its
+    /// neighbours before it has the data, and with each new source it must first compare all that it has received.
+    pub(super) fn close_spare_links(&self, has_session: impl Fn(&NodeId) -> bool, cx: &mut Context<'_>) {
         let Some(tree) = &self.tree else { return };
         // A voter keeps its links, because any node may send it a request.
         if cx.electorate.votes_here() {
             return;
         }
         let linked = cx.peers.iter().filter_map(|(id, peer)| Some((*id, peer.established()?)));
-        let spare = linked.filter(|(id, _)| !self.view(cx).wants_link(id) && tree.knows(id));
+        let spare = linked.filter(|(id, _)| !self.view(cx).wants_link(id) && tree.knows(id) && !has_session(id));
         let old = spare.filter(|(_, link)| cx.now.mono_ms() >= link.since_ms + SPARE_LINK_MS);
         let old: Vec<_> = old.map(|(id, link)| (id, link.id)).collect();
         for (peer, link) in old {

@@ -363,7 +363,7 @@ impl Replica {
     pub(super) fn on_heartbeat_due(&mut self, now: Now) {
         // The own ops go along the old tree.
         lend!(links, self, now).flush_group();
-        self.membership.update_links(&mut lend!(members, self, now));
+        self.membership.update_links(|peer| self.sync.has_session(peer), &mut lend!(members, self, now));
         self.update_liveness(now);
         self.membership.count_absences(&lend!(members, self, now));
         let voters = self.consensus.version_to_report(self.disk.durable());

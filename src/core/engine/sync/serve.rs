@@ -115,6 +115,11 @@ impl Server {
         self.serves.values().find(|serve| serve.comparing.is_some()).map(|serve| serve.session)
     }
 
+    /// False if `peer` has no session, or if its session waits for a link.
+    pub(super) fn is_serving(&self, peer: &NodeId) -> bool {
+        self.serves.get(peer).is_some_and(|serve| serve.unlinked_ms.is_none())
+    }
+
     /// The link of `peer` broke, or was replaced.
     pub(super) fn on_unlinked(&mut self, peer: &NodeId, now: Now) {
         if let Some(serve) = self.serves.get_mut(peer) {

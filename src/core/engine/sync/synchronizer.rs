@@ -34,6 +34,12 @@ impl Synchronizer {
         &self.server
     }
 
+    /// True if a session runs on the link to `peer`, in either direction.
+    pub(in crate::engine) fn has_session(&self, peer: &NodeId) -> bool {
+        let is_source = self.puller.current.as_ref().is_some_and(|pull| pull.peer == *peer && pull.link.is_some());
+        is_source || self.server.is_serving(peer)
+    }
+
     /// Handles a message of a catch-up, a repair or the self-check. Call [`Self::finish_if_complete`] afterwards.
     pub(in crate::engine) fn handle_message(
         &mut self,
