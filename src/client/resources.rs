@@ -534,7 +534,10 @@ mod tests {
         for (status, problem, is_repeated) in [(400, "bad-json", true), (409, "not-holder", false)] {
             let answer = move |body: String| async move {
                 let (status, answer) = match body.contains("token") {
-                    true => (status, json!({ "type": format!("urn:folkmoot:problem:{problem}"), "status": status })),
+                    true => {
+                        let kind = format!("urn:folkmoot:problem:{problem}");
+                        (status, json!({ "type": kind, "title": problem, "detail": problem, "status": status }))
+                    }
                     false => (200, json!({ "dot": null, "clock": "", "durability": "local" })),
                 };
                 (StatusCode::from_u16(status).unwrap(), answer.to_string())

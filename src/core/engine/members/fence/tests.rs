@@ -83,6 +83,12 @@ impl TestCluster {
         (world, replica)
     }
 
+    /// The last op of `replica` that `node` knows to be on all disks.
+    fn stable_seq(&self, node: usize, replica: &ReplicaId) -> u64 {
+        let at = self.replica(node);
+        at.membership().stable().get(at.state().replica_table().slot(replica).unwrap())
+    }
+
     fn try_incr(&mut self) -> Result<(), WriteError> {
         let write = Write::Upsert(vec![Edit::Incr { field: "n".into(), by: 1 }]);
         let writes = [(Address::parse("docs/a").unwrap(), write)];
@@ -207,7 +213,7 @@ fn a_live_batch_that_one_member_applied_reaches_the_others_despite_the_fence() {
 #[test]
 fn released_writes_become_stable_although_their_replica_has_ended() {
     let (mut world, replica) = TestCluster::with_fenced_writer();
-    let written = world.replica(FENCED).state().clock().clone();
+    let written = world.replica(FENCED).own_seq();
     world.heal();
     world.settle();
     world.restart(FENCED, None);
@@ -215,9 +221,7 @@ fn released_writes_become_stable_although_their_replica_has_ended() {
     assert_eq!(world.n([0, 1, FENCED]), [1, 1, 21]);
     world.fence(1, &replica, FenceState::Released);
     world.settle();
-    for node in [0, 1] {
-        assert!(world.replica(node).membership().stable().covers_all(&written), "at {node}");
-    }
+    assert_eq!([0, 1].map(|node| world.stable_seq(node, &replica)), [written; 2]);
 }
 
 #[test]
@@ -226,16 +230,14 @@ fn writes_beyond_a_fence_become_stable_if_another_member_brings_them_later() {
     world.partition(&[0, 1], &[FENCED, 3]);
     world.fence(0, &replica, FenceState::Fenced);
     world.incr(FENCED, "docs/a", 10);
-    let written = world.replica(FENCED).state().clock().clone();
+    let written = world.replica(FENCED).own_seq();
     world.settle();
     world.heal_but(&[(0, 3), (1, 3)]);
     world.settle();
     assert_eq!(world.n([0, 1, 3]), [1, 1, 11]);
     world.heal();
     world.settle();
-    for node in [0, 1] {
-        assert!(world.replica(node).membership().stable().covers_all(&written), "at {node}");
-    }
+    assert_eq!([0, 1].map(|node| world.stable_seq(node, &replica)), [written; 2]);
 }
 
 #[test]
