@@ -36,10 +36,10 @@ pub(super) const RETENTIONS: [&str; 7] = [
 
 /// Run a fleet of 60 real nodes for an hour, with faults, and check it
 ///
-/// The nodes have the default settings, except that no retention is longer than ten minutes. One member is off, two are
-/// behind NAT, and one has a link of 1 Mbit/s. In each round, a host crashes, restarts or is replaced, the network
-/// splits, and all ephemeral hosts are replaced. The load is a cluster trace, with supervised VMs, workers, merges and
-/// discovery.
+/// The nodes have the default settings, except that most retentions end within ten minutes, and that they flush their
+/// stores more often. One member is off, two are behind NAT, and one has a link of 1 Mbit/s. In each round, a host
+/// crashes, restarts or is replaced, the network splits, and all ephemeral hosts are replaced. The load is a cluster
+/// trace, with supervised VMs, workers, merges and discovery.
 ///
 /// The command needs root, iproute2 and nftables. It prints each violation at once, and goes on. It writes the page
 /// DIR/trial.md after each round, and after Ctrl-C. The exit code is 9 if a check fails.
