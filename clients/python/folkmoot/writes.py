@@ -148,8 +148,8 @@ class Writes:
             self._arrivals.append(arrival)
             if self._arrivals[:1] == [arrival] and not self._is_sending and not _is_vote(write.request):
                 arrival.is_first = True
-                await self._prepare(node)
-                if attempt := arrival.attempt.setdefault(0, self._new_attempt(node, write.request)):
+                ticket = await self._prepare(node)
+                if attempt := arrival.attempt.setdefault(0, self._new_attempt(node, ticket, write.request)):
                     answer = await self._send(attempt)
                     self._take(arrival)
             arrival.set()
@@ -272,7 +272,7 @@ class Writes:
             await retry.after(failure)
         while self._backlog and not self.nodes.closed:
             try:
-                await self._prepare(node)
+                ticket = await self._prepare(node)
                 # Choose the write only now, because a more urgent one may have come meanwhile.
                 with self._mutex:
                     if not self._backlog:
@@ -283,7 +283,7 @@ class Writes:
                     break
                 if len(group) > 1:
                     request = shared.request_of([write.part for write in group if write.part])
-                self._attempt = self._new_attempt(node, request)
+                self._attempt = self._new_attempt(node, ticket, request)
                 return await self._send(self._attempt)
             except OutcomeUnknown as error:
                 if _ends_repeats(error, is_repeat=False):
@@ -301,9 +301,9 @@ class Writes:
                     raise Unavailable(f"{self.nodes.urls[node]} {why}") from error
         return await self.nodes.ask(request, keeps_clock=True) if self._backlog.sent else None
 
-    def _new_attempt(self, node: int, request: Request) -> _Attempt:
+    def _new_attempt(self, node: int, ticket: str, request: Request) -> _Attempt:
         self._number += 1
-        id = f"{self._ticket}:{self._number}:{os.urandom(8).hex()}"
+        id = f"{ticket}:{self._number}:{os.urandom(8).hex()}"
         return _Attempt(node, request.with_header("folkmoot-write", id), time.time())
 
     async def _send(self, attempt: _Attempt) -> Answer:
@@ -312,21 +312,23 @@ class Writes:
         except Refused as error:
             if _is_stale(error):
                 # Take a new id, because a copy of this process may use the old one.
-                self._ticket = self._confirmed = None
+                self._ticket = None
             raise
         self._session.succeeded(answer.headers.get(CLOCK), clock)
         self._confirmed = (attempt.node, time.monotonic())
         return answer
 
-    async def _prepare(self, node: int) -> None:
+    async def _prepare(self, node: int) -> str:
         """Gets a ticket, unless the node has just answered. If the node hangs, the write stays unsent and can move."""
-        last, self._confirmed = self._confirmed, None
-        if last and last[0] == node and time.monotonic() - last[1] < SILENCE_MAX:
-            return
-        request = Request.of("GET", "/v1/ticket", params={"previous": self._ticket})
+        # Read the ticket only once: the late refusal of an interrupted attempt can drop it at any moment.
+        ticket, last, self._confirmed = self._ticket, self._confirmed, None
+        if ticket and last and last[0] == node and time.monotonic() - last[1] < SILENCE_MAX:
+            return ticket
+        request = Request.of("GET", "/v1/ticket", params={"previous": ticket})
         try:
             issued = (await self.nodes.send(node, request, None)).body
             self._ticket, self._sharing.is_offered = issued["ticket"], issued.get("shared_writes", False)
+            return str(issued["ticket"])
         except OutcomeUnknown as error:
             raise Unavailable(str(error)) from error
 

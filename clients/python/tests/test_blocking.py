@@ -5,11 +5,14 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 from conftest import until
 
 import folkmoot
+from folkmoot.nodes import Nodes
+from folkmoot.request import Answer
 
 PACKAGE = f"{folkmoot.__path__[0]}/.."
 
@@ -118,6 +121,42 @@ repeat()
 assert client.get(name).fields == {"n": len(counted)}
 """
     subprocess.check_call([sys.executable, "-c", script, nodes[0], str(threads)], cwd=PACKAGE, timeout=120)
+
+
+def test_a_late_refusal_of_an_interrupted_write_does_not_harm_the_next(
+    nodes: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send, is_sending, is_refused = Nodes.send, threading.Event(), threading.Event()
+
+    def count() -> None:
+        client.patch("interrupted/a", [{"field": "n", "incr": 1}], upsert=True)
+
+    async def interrupted(*arguments: Any) -> Answer:
+        # A signal handler writes, so the sender takes over this write. Then another thread starts a write.
+        monkeypatch.setattr(Nodes, "send", send)
+        count()
+        monkeypatch.setattr(Nodes, "send", delayed)
+        other.start()
+        assert is_sending.wait(60)
+        return await send(*arguments)
+
+    async def delayed(*arguments: Any) -> Answer:
+        monkeypatch.setattr(Nodes, "send", send)
+        answer = await send(*arguments)
+        is_sending.set()
+        assert is_refused.wait(60)
+        return answer
+
+    monkeypatch.setattr("folkmoot.writes.SILENCE_MAX", 600)
+    with folkmoot.connect(nodes[0]) as client:
+        other = threading.Thread(target=count)
+        count()
+        monkeypatch.setattr(Nodes, "send", interrupted)
+        count()
+        is_refused.set()
+        other.join()
+        count()
+        assert [it.fields for it in client.find("interrupted")] == [{"n": 5}]
 
 
 def test_a_nested_lock_does_not_wait_for_itself(nodes: list[str]) -> None:
