@@ -91,6 +91,7 @@ impl Conflicts {
 
     /// Checks one portion of these documents. The others wait.
     fn detect_in_due(&mut self, due: BTreeSet<Arc<str>>, cx: &mut Context<'_>) {
+        self.pace.end_timing(cx.now);
         let mut due = due.into_iter();
         let mut portion = Portion::new(cx.config.limits.checked_at_once);
         while !portion.is_full()
@@ -161,11 +162,12 @@ impl Conflicts {
 
     /// The time at which [`Conflicts::detect_in_waiting`] has work, in µs.
     pub(in crate::engine) fn waiting_due_us(&self, now: Now) -> u64 {
-        match self.scans.is_empty() {
+        let checks_us = match self.scans.is_empty() {
             true if self.waiting.is_empty() => u64::MAX,
             true => self.next_waiting(now).err().unwrap_or(0),
             false => 0,
-        }
+        };
+        checks_us.min(self.pace.timing_due_us())
     }
 
     /// The first waiting document whose collection does not pause. Otherwise the time at which a pause ends, in µs.
@@ -185,6 +187,7 @@ impl Conflicts {
     /// Checks some of the waiting documents.
     pub(in crate::engine) fn detect_in_waiting(&mut self, cx: &mut Context<'_>) {
         self.scan(cx);
+        self.pace.end_timing(cx.now);
         self.pace.forget_rested(cx.now);
         let mut read_anew = Vec::new();
         let mut portion = Portion::new(cx.config.limits.checked_at_once);

@@ -86,3 +86,21 @@ fn slow_rules_hold_up_neither_writes_nor_a_start_nor_the_checks_of_other_collect
     world.run(1_000);
     assert!(checked(&world) == 0 && !world.replica(0).conflicts().is_behind());
 }
+
+#[test]
+fn slow_rules_get_an_eighth_of_the_time_also_on_a_slow_host() {
+    let mut world = TestCluster::new(1);
+    let numbers = json!(Vec::from_iter(0..40));
+    let check = format!("{numbers}.all(a, {numbers}.all(b, a + b >= 0)) && doc.size < 0");
+    declare(&mut world, (0..64).map(|n| json!({ "name": format!("r{n}"), "check": check })).collect());
+    let checked =
+        |world: &TestCluster| (0..100).filter(|n| !world.replica(0).conflicts().of(&name(*n)).is_empty()).count();
+    (0..100).for_each(|n| world.put(0, &name(n), json!({ "size": n })));
+    // Each check takes 500 ms instead of 50, so one follows every four seconds.
+    let (first, end_us, mut timed) = (checked(&world), world.now.mono_us + 20_000_000, 0);
+    while world.now.mono_us < end_us {
+        let has_checked = std::mem::replace(&mut timed, checked(&world)) < timed;
+        world.pass(if has_checked { 500 } else { 10 });
+    }
+    assert!((4..=6).contains(&(checked(&world) - first)), "{first} + {}", checked(&world) - first);
+}
