@@ -10,23 +10,22 @@ const TRY_EVERY: u32 = 32;
 
 /// The result of an attempt to compress a frame.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum CompressOutcome<'a> {
+pub(super) enum CompressOutcome {
     /// Compression was skipped because the frame is too small, or recent frames did not shrink.
     Skipped,
     DidNotPay,
-    Paid(&'a [u8]),
+    Paid(Vec<u8>),
 }
 
 /// Remembers if recent frames shrank.
 #[derive(Debug, Default)]
 pub(super) struct Compressor {
-    output: Vec<u8>,
     misses: u32,
     skipped: u32,
 }
 
 impl Compressor {
-    pub fn compress(&mut self, raw: &[u8]) -> CompressOutcome<'_> {
+    pub fn compress(&mut self, raw: &[u8]) -> CompressOutcome {
         if raw.len() <= COMPRESS_BYTES_MIN {
             return CompressOutcome::Skipped;
         }
@@ -35,23 +34,13 @@ impl Compressor {
             return CompressOutcome::Skipped;
         }
         self.skipped = 0;
-        self.output.resize(lz4_flex::block::get_maximum_output_size(raw.len()), 0);
-        match lz4_flex::block::compress_into(raw, &mut self.output) {
-            Ok(size) if size <= raw.len() / 10 * 9 => {
-                self.misses = 0;
-                CompressOutcome::Paid(&self.output[..size])
-            }
-            _ => {
-                self.misses = self.misses.saturating_add(1);
-                CompressOutcome::DidNotPay
-            }
-        }
-    }
-
-    /// Frees the output buffer if it has grown beyond `bytes_max`.
-    pub fn trim(&mut self, bytes_max: usize) {
-        if self.output.capacity() > bytes_max {
-            self.output = Vec::new();
+        let block = lz4_flex::block::compress(raw);
+        if block.len() <= raw.len() / 10 * 9 {
+            self.misses = 0;
+            CompressOutcome::Paid(block)
+        } else {
+            self.misses = self.misses.saturating_add(1);
+            CompressOutcome::DidNotPay
         }
     }
 }

@@ -40,6 +40,7 @@ pub(super) enum Kind {
 }
 
 pub(super) fn write_frame(wire: &mut Vec<u8>, kind: Kind, body: &[u8]) {
+    wire.reserve(HEADER_BYTES + body.len());
     wire.extend_from_slice(&(body.len() as u32).to_le_bytes());
     wire.push(kind as u8);
     wire.extend_from_slice(body);
@@ -74,14 +75,13 @@ pub(super) enum Malformed {
 #[derive(Debug, Default)]
 pub(super) struct Encoder {
     payload: Vec<u8>,
-    wire: Vec<u8>,
     compressor: Compressor,
 }
 
-/// A finished frame, with its numbers for the statistics.
+/// The numbers of a finished frame, for the statistics.
 #[derive(Debug)]
-pub(super) struct Encoded<'a> {
-    pub wire: &'a [u8],
+pub(super) struct Encoded {
+    pub wire_bytes: usize,
     pub payload_bytes: usize,
     pub compression_tried: bool,
     pub compression_paid: bool,
@@ -94,42 +94,31 @@ impl Encoder {
     }
 
     pub fn push(&mut self, message: &[u8]) {
+        self.payload.reserve(PREFIX_BYTES + message.len());
         self.payload.extend_from_slice(&(message.len() as u32).to_le_bytes());
         self.payload.extend_from_slice(message);
     }
 
-    /// Builds a frame from the messages that were pushed since the previous call.
-    pub fn finish(&mut self) -> Encoded<'_> {
-        self.trim();
-        self.wire.clear();
-        let outcome = self.compressor.compress(&self.payload);
-        let compression_tried = outcome != CompressOutcome::Skipped;
-        let compression_paid = if let CompressOutcome::Paid(block) = outcome {
+    /// Appends a frame with the messages that were pushed since the previous call.
+    pub fn finish(&mut self, wire: &mut Vec<u8>) -> Encoded {
+        let (payload, start) = (std::mem::take(&mut self.payload), wire.len());
+        let outcome = self.compressor.compress(&payload);
+        if let CompressOutcome::Paid(block) = &outcome {
             let length = (COMPRESSED_HEADER_BYTES + block.len()) as u32;
-            self.wire.extend_from_slice(&length.to_le_bytes());
-            self.wire.push(COMPRESSED);
-            self.wire.extend_from_slice(&(self.payload.len() as u32).to_le_bytes());
-            self.wire.extend_from_slice(&xxh3_64(&self.payload).to_le_bytes());
-            self.wire.extend_from_slice(block);
-            true
+            wire.extend_from_slice(&length.to_le_bytes());
+            wire.push(COMPRESSED);
+            wire.extend_from_slice(&(payload.len() as u32).to_le_bytes());
+            wire.extend_from_slice(&xxh3_64(&payload).to_le_bytes());
+            wire.extend_from_slice(block);
         } else {
-            write_frame(&mut self.wire, Kind::Plain, &self.payload);
-            false
-        };
-        let payload_bytes = self.payload.len();
-        self.payload.clear();
-        Encoded { wire: &self.wire, payload_bytes, compression_tried, compression_paid }
-    }
-
-    /// Shrinks the buffers that a huge message has enlarged. Does nothing until a frame has a normal size again.
-    fn trim(&mut self) {
-        const KEEP_BYTES: usize = 8 * FRAME_BYTES;
-        if self.payload.len() > FRAME_BYTES || self.wire.capacity() <= KEEP_BYTES {
-            return;
+            write_frame(wire, Kind::Plain, &payload);
         }
-        self.wire = Vec::new();
-        self.payload.shrink_to(KEEP_BYTES);
-        self.compressor.trim(KEEP_BYTES);
+        Encoded {
+            wire_bytes: wire.len() - start,
+            payload_bytes: payload.len(),
+            compression_tried: outcome != CompressOutcome::Skipped,
+            compression_paid: matches!(outcome, CompressOutcome::Paid(_)),
+        }
     }
 }
 
@@ -207,8 +196,7 @@ fn decompress<'a>(body: &[u8], scratch: &'a mut Vec<u8>, message_bytes_max: usiz
     if claimed > payload_bytes_max(message_bytes_max) || claimed > raw_bytes_possible(block.len()) {
         return Err(Malformed::RawLength { claimed });
     }
-    scratch.clear();
-    scratch.resize(claimed, 0);
+    *scratch = vec![0; claimed];
     let written = lz4_flex::block::decompress_into(block, scratch).map_err(|_| Malformed::Compression)?;
     if written != claimed {
         return Err(Malformed::Compression);
@@ -261,7 +249,9 @@ mod tests {
     fn encode(messages: &[Vec<u8>]) -> Vec<u8> {
         let mut encoder = Encoder::default();
         messages.iter().for_each(|message| encoder.push(message));
-        encoder.finish().wire.to_vec()
+        let mut wire = Vec::new();
+        encoder.finish(&mut wire);
+        wire
     }
 
     #[test]

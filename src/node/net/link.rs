@@ -3,6 +3,9 @@
 //! A link has three tasks: a reader, a writer, and a watcher that starts and stops the other two. Only the watcher
 //! reports `LinkUp` and `LinkDown`. It reports `LinkDown` only after the reader has stopped, so the events keep their
 //! order.
+//!
+//! A link keeps no buffer from one frame to the next. Sooner or later, each link carries a catch-up, so a node with many
+//! links would grow for hours.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -28,8 +31,8 @@ use super::outbox::Outbox;
 use super::shared::Shared;
 use super::window::Turn;
 
-/// The reader takes at most this many bytes from the stream at once.
-const READ_BYTES: usize = 64 << 10;
+/// The reader takes at most this many bytes from the stream at once. The multiplexer passes on no more than that.
+const READ_BYTES: usize = 16 << 10;
 /// After a connection is lost, the reader gets this much time to read the remaining bytes.
 const LOST_GRACE: Duration = Duration::from_millis(500);
 /// The maximum number of probes without an echo. The largest window has 256 pieces.
@@ -188,7 +191,7 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
     let counters = &run.shared.counters;
     let max = run.shared.config.limits.message_bytes_max;
     let mut reader = BufReader::with_capacity(READ_BYTES, reader);
-    let (mut whole, mut pieces, mut scratch) = (Vec::new(), Vec::new(), Vec::new());
+    let mut pieces = Vec::new();
     let (mut delayed, mut has_dropped) = (Delayed::default(), false);
     let fate = || run.shared.faults.fate(&run.shared, &peer);
     let on_backlog = || {
@@ -214,6 +217,7 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
             Ok(header) => header,
             Err(error) => return lie(error),
         };
+        let (mut whole, mut scratch) = (Vec::new(), Vec::new());
         let buffer = match header.kind {
             Kind::Plain | Kind::Compressed => &mut whole,
             Kind::Piece => &mut pieces,
@@ -265,8 +269,7 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
                 return End::plain("the node no longer listens");
             }
         }
-        reset(buffer);
-        reset(&mut scratch);
+        *buffer = Vec::new();
     }
 }
 
@@ -288,14 +291,6 @@ async fn deliver_delayed(
         }
     }
     Ok(())
-}
-
-/// Empties a buffer, and frees it if a huge message has enlarged it.
-fn reset(buffer: &mut Vec<u8>) {
-    buffer.clear();
-    if buffer.capacity() > 4 * READ_BYTES {
-        *buffer = Vec::new();
-    }
 }
 
 fn broke(error: &std::io::Error) -> End {
@@ -382,9 +377,8 @@ async fn write_queue(
         }
         let turn = outbox.fill(now_us);
         if !outbox.wire.is_empty() {
-            write_all(writer, &outbox.wire, stall_max).await?;
+            write_all(writer, &std::mem::take(&mut outbox.wire), stall_max).await?;
             within(stall_max, writer.flush()).await?;
-            reset(&mut outbox.wire);
         }
         let wake = match turn {
             Some(Turn::Send(_) | Turn::Probe) => continue,

@@ -150,17 +150,16 @@ impl Outbox {
 
     /// Appends a frame with the messages of the encoder.
     fn seal(&mut self, to: &mut Vec<u8>) {
-        let (encoded, counters) = (self.encoder.finish(), &self.shared.counters);
-        to.extend_from_slice(encoded.wire);
+        let (encoded, counters) = (self.encoder.finish(to), &self.shared.counters);
         counters.frames_out.add(1);
         counters.messages_out.add(std::mem::take(&mut self.messages));
-        counters.bytes_out.add(encoded.wire.len());
+        counters.bytes_out.add(encoded.wire_bytes);
         counters.payload_bytes_out.add(encoded.payload_bytes);
         counters.compression_tried.add(usize::from(encoded.compression_tried));
         if encoded.compression_paid {
             counters.compression_paid.add(1);
             counters.compression_raw_bytes.add(encoded.payload_bytes);
-            counters.compression_wire_bytes.add(encoded.wire.len());
+            counters.compression_wire_bytes.add(encoded.wire_bytes);
         }
     }
 }
