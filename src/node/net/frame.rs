@@ -298,7 +298,7 @@ mod tests {
         encoder.push(&[0; 10_000]);
         assert!(encoder.has_room(&[0; 6_000]));
         assert!(!encoder.has_room(&[0; 7_000]));
-        encoder.finish();
+        encoder.finish(&mut Vec::new());
         assert!(encoder.has_room(&[0; MAX]));
     }
 

@@ -43,6 +43,11 @@ pub(super) trait Backend: Send {
     /// Visits the keys in `from..to`, in ascending or descending order, until `visit` returns `Break`.
     fn scan(&self, from: &[u8], to: &[u8], order: Order, visit: Visit<'_>) -> Result<(), StoreError>;
 
+    /// Takes one step towards reusing the space of old records, and syncs it. Returns false if no step was due.
+    fn clean(&mut self) -> Result<bool, StoreError> {
+        Ok(false)
+    }
+
     /// Gives the unused part of its files back. Open the backend again afterwards, even after an error.
     fn shrink(&mut self) -> Result<(), StoreError> {
         Ok(())
@@ -56,6 +61,10 @@ pub(super) type Opener = Box<dyn Fn() -> Result<Box<dyn Backend>, StoreError> + 
 pub(super) enum Order {
     Up,
     Down,
+}
+
+pub(super) fn bytes_of(writes: &FlatWrites) -> usize {
+    writes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum()
 }
 
 /// Iterates over `records` in the direction that `order` gives.
@@ -237,17 +246,14 @@ impl Store {
     }
 
     fn write(&mut self, mut writes: FlatWrites) -> Result<(), StoreError> {
-        self.prepare(writes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum())?;
+        self.prepare(bytes_of(&writes))?;
         let tree_checksums = self.tree_checksums_after(&writes)?;
         for (tree, tree_checksum) in &tree_checksums {
             writes.insert(tree_checksum_key(*tree), tree_checksum.map(|tree_checksum| tree_checksum.to_bytes(*tree)));
         }
         let number = self.number + 1;
         writes.insert(NUMBER_KEY.to_vec(), Some(number.to_le_bytes().to_vec()));
-        let Some(backend) = &mut self.backend else { return Err(closed()) };
-        let result = catch(|| backend.write(&writes)).map_err(|error| self.remember(error));
-        self.stopped = result.is_err();
-        result?;
+        self.change(|backend| backend.write(&writes))?;
         self.tree_checksums.extend(tree_checksums);
         self.number = number;
         if let Some(watermark) = &self.watermark {
@@ -369,6 +375,13 @@ impl Store {
         self.alive()?;
         let Some(backend) = &self.backend else { return Err(closed()) };
         catch(|| ask(backend.as_ref())).map_err(|error| self.remember(error))
+    }
+
+    fn change<T>(&mut self, change: impl FnOnce(&mut dyn Backend) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        let Some(backend) = &mut self.backend else { return Err(closed()) };
+        let result = catch(|| change(backend.as_mut())).map_err(|error| self.remember(error));
+        self.stopped = result.is_err();
+        result
     }
 
     fn alive(&self) -> Result<(), StoreError> {

@@ -11,6 +11,11 @@
 //! that has more than 256 keys. A page can exceed these limits a little before it is split. Even with 20 records of 16
 //! KiB or 320 keys of 1 KiB, a page is smaller than a quarter of a segment.
 //!
+//! **Cleaning.** sled reuses a segment only after it has moved the remaining pages out of it. Its own thread for that is
+//! off, because it would write at any time, even to a full disk. Otherwise sled moves one page each time that it
+//! consolidates another, which is too rare: the file would grow to dozens of times its records. So the backend causes
+//! more consolidations, with tiny writes to a second tree.
+//!
 //! **Shrinking.** sled hardly ever gives space back. So the backend copies its records into a new database, and the
 //! next opening puts the file of that copy in the place of the old one.
 //!
@@ -21,13 +26,13 @@
 
 use std::fs::File;
 use std::io;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use sled::{Batch, Db, IVec};
 
-use super::checked::{Backend, FlatWrites, Order, ordered};
+use super::checked::{Backend, FlatWrites, Order, bytes_of, ordered};
 use super::contract::{Changed, StoreError, Visit};
 use super::durable;
 use super::record::checksum_of;
@@ -47,6 +52,17 @@ const PART_BIT: u8 = 0x80;
 const CACHE_BYTES: u64 = 4 << 20;
 /// See [`Sled::count_use`]. The cache then exceeds its size by at most 16,384 times this size.
 const USE_BYTES: usize = 512;
+/// The tree for the writes of [`Backend::clean`]. It has one record, which means nothing.
+const CLEANING_TREE: &str = "cleaning";
+/// sled consolidates a page after this many writes.
+const WRITES_PER_CONSOLIDATION: usize = 10;
+/// One step moves at most this many pages, which rarely fill a segment. So the moved pages are synced before sled can
+/// overwrite their old place.
+const MOVED_PAGES_MAX: usize = 32;
+/// A step without pages to move writes half of this.
+const IDLE_STEP_BYTES: usize = 12_000;
+/// A step is due if [`Sled::cleaning_bytes`] is in this range. It never exceeds the range.
+const CLEANING_BYTES: RangeInclusive<usize> = 128 << 10..=64 << 20;
 /// The threads of a database that was just closed can keep its file locked for a while.
 const UNLOCK_WAIT: Duration = Duration::from_secs(5);
 
@@ -56,6 +72,9 @@ pub(super) struct Sled {
     /// handle.
     file: File,
     dir: PathBuf,
+    /// Cleaning may write as much as the batches did. It needs a limit, because sled always finds more pages to move once
+    /// its file has shrunk by half.
+    cleaning_bytes: usize,
 }
 
 impl Sled {
@@ -76,7 +95,7 @@ impl Sled {
         file.sync_all().map_err(io)?;
         File::open(dir.join("conf")).and_then(|conf| conf.sync_all()).map_err(io)?;
         durable::sync_dir(&dir.join("blobs")).and_then(|()| durable::sync_dir(dir)).map_err(io)?;
-        Ok(Self { db, file, dir: dir.to_owned() })
+        Ok(Self { db, file, dir: dir.to_owned(), cleaning_bytes: 0 })
     }
 
     fn join(&self, key: &[u8], head: &[u8]) -> Result<Vec<u8>, StoreError> {
@@ -110,6 +129,13 @@ impl Sled {
         }
         let head = self.db.get(key).map_err(sled_error)?;
         Ok(head.and_then(|head| head.first_chunk().map(|count| u32::from_le_bytes(*count))).unwrap_or(0))
+    }
+
+    /// Makes all writes durable. Returns about the size of those that were still in memory.
+    fn sync(&self) -> Result<usize, StoreError> {
+        let bytes = self.db.flush().map_err(sled_error)?;
+        self.file.sync_all().map_err(|cause| StoreError::from_io(cause, Changed::Unknown))?;
+        Ok(bytes)
     }
 
     fn split(batch: &mut Batch, key: &[u8], value: Option<&[u8]>, old_parts: u32) {
@@ -166,6 +192,20 @@ fn take_copy(dir: &Path) -> io::Result<()> {
 }
 
 impl Backend for Sled {
+    fn clean(&mut self) -> Result<bool, StoreError> {
+        if !CLEANING_BYTES.contains(&self.cleaning_bytes) {
+            return Ok(false);
+        }
+        let tree = self.db.open_tree(CLEANING_TREE).map_err(sled_error)?;
+        // sled skips a write that changes nothing.
+        for value in [[0], [1]].iter().cycle().take(MOVED_PAGES_MAX * WRITES_PER_CONSOLIDATION) {
+            tree.insert([], value).map_err(sled_error)?;
+        }
+        let bytes = self.sync()?;
+        self.cleaning_bytes = if bytes < IDLE_STEP_BYTES { 0 } else { self.cleaning_bytes.saturating_sub(bytes) };
+        Ok(true)
+    }
+
     fn shrink(&mut self) -> Result<(), StoreError> {
         let copy = Self::open(&self.dir.join(COPY_DIR))?;
         for record in self.db.iter() {
@@ -174,7 +214,7 @@ impl Backend for Sled {
             [&*self, &copy].into_iter().try_for_each(|sled| sled.count_use(&key, value.len()))?;
         }
         copy.db.flush().map_err(sled_error)?;
-        let Self { db, file, dir } = copy;
+        let Self { db, file, dir, .. } = copy;
         drop(db);
         let finish = || {
             // The threads of the copy have ended when its lock is free.
@@ -197,8 +237,8 @@ impl Backend for Sled {
             self.count_use(key, parts.next().map_or(0, <[u8]>::len))?;
             parts.zip(1..).try_for_each(|(part, index)| self.count_use(&part_key(key, index), part.len()))?;
         }
-        self.db.flush().map_err(sled_error)?;
-        self.file.sync_all().map_err(|cause| StoreError::from_io(cause, Changed::Unknown))
+        self.cleaning_bytes = (self.cleaning_bytes + bytes_of(writes)).min(*CLEANING_BYTES.end());
+        self.sync().map(drop)
     }
 
     fn checksums(&self, keys: &mut dyn Iterator<Item = &Vec<u8>>) -> Result<Vec<Option<u64>>, StoreError> {
@@ -284,6 +324,30 @@ mod tests {
         drop(store);
         let blobs = std::fs::read_dir(dir.path().join("store/blobs")).unwrap().count();
         assert_eq!(blobs, 0);
+    }
+
+    /// Runs come and go, while small records such as those of the audit stay.
+    #[test]
+    #[ignore = "slow"]
+    fn the_file_stops_growing_when_the_data_does() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = open(dir.path(), StoreKind::Sled, None).unwrap();
+        write(&mut store, |batch| {
+            (0..4_000u32).for_each(|key| _ = batch.put(Tree::Audit, key.to_be_bytes(), [1; 200]))
+        });
+        let mut flush = |round: u32| {
+            write(&mut store, |batch| {
+                let keys = (0..300).map(|row| (round * 300 + row) * 7 % 3_600);
+                keys.for_each(|key| _ = batch.put(Tree::Cells, key.to_be_bytes(), [round as u8; 1_000]));
+                (0..10).for_each(|row| {
+                    _ = batch.put(Tree::Audit, ((round + row * 37) * 11 % 4_000).to_be_bytes(), [2; 200])
+                });
+            });
+            while store.compact(4 << 20).unwrap() {}
+            store.file_bytes() >> 20
+        };
+        let [_, middle, last] = [0, 60, 120].map(|first| (first..first + 60).map(&mut flush).max().unwrap());
+        assert!(last <= middle + middle / 4 && last <= 40, "{middle} MiB, and then {last} MiB, for 4.4 MB of records");
     }
 
     #[test]

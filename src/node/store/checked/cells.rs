@@ -31,8 +31,9 @@ pub(super) struct Runs {
 }
 
 impl Store {
-    /// Takes one step towards fewer runs and fewer hidden rows. Returns false if no step was due. `live_bytes` is a
-    /// high estimate of the size of the rows in `cells`. Neither an error nor a crash changes what a scan finds.
+    /// Takes one step towards fewer runs and fewer hidden rows, or else towards reusing their space. Returns false if no
+    /// step was due. `live_bytes` is a high estimate of the size of the rows in `cells`. Neither an error nor a crash
+    /// changes what a scan finds.
     pub fn compact(&mut self, live_bytes: u64) -> Result<bool, StoreError> {
         if self.redo_end.is_some() {
             return Ok(false);
@@ -45,7 +46,7 @@ impl Store {
         let (mut compaction, live_bytes) = match (running, due) {
             (Some(running), _) => running,
             (None, Some(first)) => (Compaction::new(&catalog, first, self.number + 1, &mut read)?, live_bytes),
-            (None, None) => return Ok(false),
+            (None, None) => return self.change(|backend| backend.clean()),
         };
         let records = compaction.step(catalog, &mut read)?;
         self.write(self.seal_runs(records))?;
