@@ -257,7 +257,7 @@ impl Builder {
     pub fn short_retentions(mut self, on: bool) -> Self {
         if on {
             let [away_ms, leftovers_ms, departed_ms] = [5, 8, 10].map(|minutes| minutes * 60_000);
-            // sled's file grows for about 50 flushes before it reuses any space, which by default takes an hour.
+            // sled's file and its cache reach their size after about 50 flushes, which by default take an hour.
             let (flush_ms, kept_log_bytes) = (10_000, 2 << 20);
             self.limits = Limits { away_ms, leftovers_ms, departed_ms, flush_ms, kept_log_bytes, ..self.limits };
         }

@@ -200,7 +200,7 @@ impl Store {
         if self.file_bytes() <= EMPTY_BYTES + GROWTH_MAX * live_bytes {
             return Ok(());
         }
-        while self.compact(live_bytes)? {}
+        while self.merge_runs(live_bytes)? {}
         self.prepare(live_bytes as usize)?;
         let Some(backend) = &mut self.backend else { return Err(closed()) };
         (self.stopped, self.replaced_file) = (true, self.records_file.take().map(|(_, open_path)| open_path.path));

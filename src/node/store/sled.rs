@@ -56,11 +56,11 @@ const USE_BYTES: usize = 512;
 const CLEANING_TREE: &str = "cleaning";
 /// sled consolidates a page after this many writes.
 const WRITES_PER_CONSOLIDATION: usize = 10;
-/// One step moves at most this many pages, which rarely fill a segment. So the moved pages are synced before sled can
+/// One step moves at most this many pages, which fit into one segment. So the moved pages are synced before sled can
 /// overwrite their old place.
-const MOVED_PAGES_MAX: usize = 32;
-/// A step without pages to move writes half of this.
-const IDLE_STEP_BYTES: usize = 12_000;
+const MOVED_PAGES_MAX: usize = 8;
+/// A step without pages to move writes half of this. One that moves only empty pages writes hardly more.
+const IDLE_STEP_BYTES: usize = 3_000;
 /// A step is due if [`Sled::cleaning_bytes`] is in this range. It never exceeds the range.
 const CLEANING_BYTES: RangeInclusive<usize> = 128 << 10..=64 << 20;
 /// The threads of a database that was just closed can keep its file locked for a while.
@@ -202,7 +202,8 @@ impl Backend for Sled {
             tree.insert([], value).map_err(sled_error)?;
         }
         let bytes = self.sync()?;
-        self.cleaning_bytes = if bytes < IDLE_STEP_BYTES { 0 } else { self.cleaning_bytes.saturating_sub(bytes) };
+        let spent = if bytes < IDLE_STEP_BYTES { self.cleaning_bytes / 2 } else { bytes };
+        self.cleaning_bytes = self.cleaning_bytes.saturating_sub(spent);
         Ok(true)
     }
 
@@ -344,10 +345,11 @@ mod tests {
                 });
             });
             while store.compact(4 << 20).unwrap() {}
-            store.file_bytes() >> 20
+            store.file_bytes()
         };
         let [_, middle, last] = [0, 60, 120].map(|first| (first..first + 60).map(&mut flush).max().unwrap());
-        assert!(last <= middle + middle / 4 && last <= 40, "{middle} MiB, and then {last} MiB, for 4.4 MB of records");
+        // The manual asks for ten times the size of the data, which is 4.4 MB.
+        assert!(last <= middle + middle / 4 && last <= 44_000_000, "{middle} bytes, and then {last}");
     }
 
     #[test]

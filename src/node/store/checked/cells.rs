@@ -35,6 +35,10 @@ impl Store {
     /// step was due. `live_bytes` is a high estimate of the size of the rows in `cells`. Neither an error nor a crash
     /// changes what a scan finds.
     pub fn compact(&mut self, live_bytes: u64) -> Result<bool, StoreError> {
+        Ok(self.merge_runs(live_bytes)? || self.redo_end.is_none() && self.change(|backend| backend.clean())?)
+    }
+
+    pub(super) fn merge_runs(&mut self, live_bytes: u64) -> Result<bool, StoreError> {
         if self.redo_end.is_some() {
             return Ok(false);
         }
@@ -46,7 +50,7 @@ impl Store {
         let (mut compaction, live_bytes) = match (running, due) {
             (Some(running), _) => running,
             (None, Some(first)) => (Compaction::new(&catalog, first, self.number + 1, &mut read)?, live_bytes),
-            (None, None) => return self.change(|backend| backend.clean()),
+            (None, None) => return Ok(false),
         };
         let records = compaction.step(catalog, &mut read)?;
         self.write(self.seal_runs(records))?;
