@@ -65,19 +65,29 @@ fn each_node_lists_the_first_documents_that_break_a_rule_and_counts_the_others()
     assert_eq!([0, 1].map(|node| world.replica(node).conflicts().iter().count()), [0, 0]);
 }
 
-#[test]
-fn slow_rules_hold_up_neither_writes_nor_a_start_nor_the_checks_of_other_collections() {
+/// One node with 100 documents. The rules use all the steps that a document may take.
+fn with_slow_rules() -> TestCluster {
     let mut world = TestCluster::new(1);
     let numbers = json!(Vec::from_iter(0..40));
     let check = format!("{numbers}.all(a, {numbers}.all(b, a + b >= 0)) && doc.size < 0");
     declare(&mut world, (0..64).map(|n| json!({ "name": format!("r{n}"), "check": check })).collect());
-    let checked =
-        |world: &TestCluster| (0..100).filter(|n| !world.replica(0).conflicts().of(&name(*n)).is_empty()).count();
     (0..100).for_each(|n| world.put(0, &name(n), json!({ "size": n })));
+    world
+}
+
+fn checked(world: &TestCluster) -> usize {
+    (0..100).filter(|n| !world.replica(0).conflicts().of(&name(*n)).is_empty()).count()
+}
+
+#[test]
+fn slow_rules_hold_up_neither_writes_nor_a_start_nor_the_checks_of_other_collections() {
+    let mut world = with_slow_rules();
     // Each document takes about 50 ms, and the collection gets an eighth of the time.
     assert!((1..=2).contains(&checked(&world)), "{}", checked(&world));
-    world.run(1_000);
+    // A late tick would look like a slow check.
+    (0..100).for_each(|_| world.pass(10));
     assert!((3..=5).contains(&checked(&world)), "{}", checked(&world));
+    world.sync(0);
     world.restart(0, None);
     assert!(checked(&world) <= 2 && world.replica(0).conflicts().is_behind());
     world.put(0, "vms/1", json!({ "running_on": ["a", "b"] }));
@@ -89,13 +99,7 @@ fn slow_rules_hold_up_neither_writes_nor_a_start_nor_the_checks_of_other_collect
 
 #[test]
 fn slow_rules_get_an_eighth_of_the_time_also_on_a_slow_host() {
-    let mut world = TestCluster::new(1);
-    let numbers = json!(Vec::from_iter(0..40));
-    let check = format!("{numbers}.all(a, {numbers}.all(b, a + b >= 0)) && doc.size < 0");
-    declare(&mut world, (0..64).map(|n| json!({ "name": format!("r{n}"), "check": check })).collect());
-    let checked =
-        |world: &TestCluster| (0..100).filter(|n| !world.replica(0).conflicts().of(&name(*n)).is_empty()).count();
-    (0..100).for_each(|n| world.put(0, &name(n), json!({ "size": n })));
+    let mut world = with_slow_rules();
     // Each check takes 500 ms instead of 50, so one follows every four seconds.
     let (first, end_us, mut timed) = (checked(&world), world.now.mono_us + 20_000_000, 0);
     while world.now.mono_us < end_us {
