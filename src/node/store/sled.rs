@@ -333,16 +333,13 @@ mod tests {
     fn the_file_stops_growing_when_the_data_does() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = open(dir.path(), StoreKind::Sled, None).unwrap();
-        write(&mut store, |batch| {
-            (0..4_000u32).for_each(|key| _ = batch.put(Tree::Audit, key.to_be_bytes(), [1; 200]))
-        });
+        write(&mut store, |batch| (0..4_000u32).for_each(|key| batch.put(Tree::Audit, key.to_be_bytes(), [1; 200])));
         let mut flush = |round: u32| {
             write(&mut store, |batch| {
                 let keys = (0..300).map(|row| (round * 300 + row) * 7 % 3_600);
-                keys.for_each(|key| _ = batch.put(Tree::Cells, key.to_be_bytes(), [round as u8; 1_000]));
-                (0..10).for_each(|row| {
-                    _ = batch.put(Tree::Audit, ((round + row * 37) * 11 % 4_000).to_be_bytes(), [2; 200])
-                });
+                keys.for_each(|key| batch.put(Tree::Cells, key.to_be_bytes(), [round as u8; 1_000]));
+                (0..10)
+                    .for_each(|row| batch.put(Tree::Audit, ((round + row * 37) * 11 % 4_000).to_be_bytes(), [2; 200]));
             });
             while store.compact(4 << 20).unwrap() {}
             store.file_bytes()
