@@ -139,6 +139,9 @@ impl Tasks {
     fn change_task(&mut self, world: &mut World, home: usize, task: usize) -> Option<(Address, Write)> {
         let mut fields = world.hosts[home].replica()?.view(&name(task))?.fields;
         let is_deleted = task % 2 == 1 && task_at(world, home, task)?.state == TaskState::Done;
+        if is_deleted {
+            world.decided.on_deleted(&name(task));
+        }
         fields.insert("priority".into(), json!(self.rng.below(100)));
         Some((Address::parse(&name(task)).ok()?, if is_deleted { Write::Delete } else { Write::Put(fields) }))
     }

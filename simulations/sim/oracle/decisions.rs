@@ -37,7 +37,7 @@ struct Decided {
     version: u64,
     token: u64,
     /// The version when the document was last deleted. A new document with its name need not show this version.
-    deleted: u64,
+    deleted: Option<u64>,
     /// The version that each write made.
     made: BTreeMap<RequestId, u64>,
 }
@@ -49,7 +49,11 @@ impl History {
     }
 
     pub fn on_deleted(&mut self, document: &str) {
-        self.documents.get_mut(document).into_iter().for_each(|decided| decided.deleted = decided.version);
+        self.documents.get_mut(document).into_iter().for_each(|decided| decided.deleted = Some(decided.version));
+    }
+
+    pub fn was_deleted(&self, document: &str) -> bool {
+        self.documents.get(document).is_some_and(|decided| decided.deleted.is_some())
     }
 
     pub fn knows(&self, document: &str) -> bool {
@@ -111,7 +115,7 @@ impl History {
                 let last = contents.values().next_back();
                 let due = last.and_then(|fields| fields.iter().find(|(name, _)| *name == field));
                 let due = due.map_or(0, |(_, decided)| decided.version);
-                if is_complete && version < due && due > *deleted {
+                if is_complete && version < due && Some(due) > *deleted {
                     let text = format!(
                         "a read of {at} returns {field} of version {version}, although version {due} was acknowledged"
                     );

@@ -24,6 +24,10 @@ fn state(fields: &Fields) -> TaskState {
 pub fn check(task: &str, history: &History) -> Verdict {
     let (mut last, mut ended) = (None::<(u64, TaskState)>, None::<(u64, TaskState)>);
     for (version, fields) in history.of(task) {
+        // The freed register of a deleted task is empty, like that of a new one. Any decision in it is still wrong.
+        if fields.iter().next().is_none() && history.was_deleted(task) {
+            continue;
+        }
         let now = state(fields);
         if let Some((at, end)) = ended.filter(|(_, end)| *end != now) {
             return wrong("tasks", format!("{task} was {end} at version {at}, but is {now} at version {version}"));
