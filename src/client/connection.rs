@@ -17,6 +17,8 @@ use super::trust::{self, Trust};
 
 /// The time limit for a connection to one address. It includes the TLS handshake.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A node closes a connection after 60 idle seconds. A write that crossed that would have an unknown outcome.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// The maximum size of an answer. A page of 1,000 documents is much smaller.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
@@ -34,7 +36,8 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) fn new(target: &Target) -> Result<Self, Error> {
         let endpoints = target.addresses.iter().map(|api| Endpoint::parse(api)).collect::<Result<Arc<[_]>, _>>()?;
-        let mut builder = reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT);
+        let mut builder =
+            reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(IDLE_TIME_MAX);
         match &*endpoints {
             [Endpoint { socket: Some(path), .. }] => builder = builder.unix_socket(path.clone()),
             all if !all.is_empty() && all.iter().all(|endpoint| endpoint.socket.is_none()) => {}
