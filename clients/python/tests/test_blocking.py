@@ -129,7 +129,7 @@ def test_a_late_refusal_of_an_interrupted_write_does_not_harm_the_next(
     send, is_sending, is_refused = Nodes.send, threading.Event(), threading.Event()
 
     def count() -> None:
-        client.patch("interrupted/a", [{"field": "n", "incr": 1}], upsert=True)
+        client.patch("overtaken/a", [{"field": "n", "incr": 1}], upsert=True)
 
     async def interrupted(*arguments: Any) -> Answer:
         # A signal handler writes, so the sender takes over this write. Then another thread starts a write.
@@ -156,7 +156,7 @@ def test_a_late_refusal_of_an_interrupted_write_does_not_harm_the_next(
         is_refused.set()
         other.join()
         count()
-        assert [it.fields for it in client.find("interrupted")] == [{"n": 5}]
+        assert [it.fields for it in client.find("overtaken")] == [{"n": 5}]
 
 
 def test_a_nested_lock_does_not_wait_for_itself(nodes: list[str]) -> None:
