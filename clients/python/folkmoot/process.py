@@ -4,6 +4,7 @@ import atexit
 import hashlib
 import json
 import os
+import re
 import secrets
 import socket
 import subprocess
@@ -220,7 +221,17 @@ class Process:
         running: dict[str, Any] = {"settings": _digests({**settings, "join": join}), **self._socket()}
         self._write(RUNNING_FILE, running)
         settings |= {"data_dir": self.directory, "rotate_log": self.log, "socket": running["socket"]}
-        running |= self._run([path, "--json", "run", "--exit-with-parent", *_flags(settings)], variables)
+        try:
+            running |= self._run([path, "--json", "run", "--exit-with-parent", *_flags(settings)], variables)
+        except ValueError as error:
+            if not kept or "listen" in given or "cannot listen on /" not in str(error):
+                raise
+            # Another program has taken the port meanwhile. The node then dials its peers from a new one.
+            listen = [re.sub(r"^(127\.0\.0\.1|0\.0\.0\.0):\d+$", r"\1:0", it) for it in kept["listen"]]
+            if listen == kept["listen"]:
+                raise
+            self._write(KEPT_FILE, kept | {"listen": listen})
+            return self._start()
         if not os.path.exists(settings["socket"]):
             raise ValueError(f"the node could not create its socket: see {self.log}, and pass another path as `socket`")
         check_path(Path(settings["socket"]))
@@ -300,7 +311,7 @@ def _variables(join: Sequence[str]) -> dict[str, str]:
 
 def _defaults(path: str, variables: Mapping[str, str], kept: Any, join: Sequence[str], file: Any) -> dict[str, Any]:
     if kept:
-        return {**kept, "listen": [_if_free(address) for address in kept["listen"]]}
+        return dict(kept)
     # Only the program can tell whether a join string leads to other hosts.
     flags = _flags({"data_dir": os.devnull, "join_file": file or []})
     usual = program.ask(path, "config", "show", *flags, variables=variables) if join or file else {}
@@ -317,17 +328,6 @@ def _with_port(listen: str | Sequence[str], bound: Sequence[str]) -> list[str]:
     """Replaces the port 0 with the one that the node got, so that its peers find it again."""
     addresses, ports = [listen] if isinstance(listen, str) else list(listen), [it.split("/")[4] for it in bound]
     return [addresses[0][:-1] + ports[0]] if ports and len(addresses) == 1 and addresses[0][-2:] == ":0" else addresses
-
-
-def _if_free(address: str) -> str:
-    """Another program may have taken the port meanwhile. The node then dials its peers from a new one."""
-    host, _, port = address.rpartition(":")
-    try:
-        if host in ("127.0.0.1", "0.0.0.0"):
-            socket.create_server((host, int(port))).close()
-    except OSError:
-        return f"{host}:0"
-    return address
 
 
 def _flags(settings: Mapping[str, Any]) -> Iterator[str]:

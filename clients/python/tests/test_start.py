@@ -157,6 +157,15 @@ def test_gunicorn_survives_the_loss_of_each_worker_and_its_node_ends_with_it(tmp
     until(lambda: not runs(answers[0]["node"]))
 
 
+@pytest.mark.parametrize("name", ["data", "too-long-for-a-socket" * 6])
+def test_a_node_takes_another_port_if_its_own_is_taken(tmp_path: Path, name: str) -> None:
+    with folkmoot.start(tmp_path / name) as node:
+        node.put("notes/a", {})
+    [address] = json.loads((tmp_path / name / "python.json").read_bytes())["listen"]
+    with socket.create_server(("127.0.0.1", int(address.split(":")[1]))), folkmoot.start(tmp_path / name) as node:
+        assert node.get("notes/a")
+
+
 def test_a_forked_child_uses_the_node_and_does_not_stop_it(tmp_path: Path) -> None:
     def in_child() -> None:
         with node, lock:
