@@ -32,6 +32,8 @@ const TASKS_MAX: usize = 24;
 const END_US: u64 = 60_000_000;
 /// Maximum number of attempts to report how a task ended.
 const TRIES_MAX: usize = 5;
+/// The start of the subject of a workflow that retries a task.
+const RETRY: &str = "retry-";
 
 #[derive(Debug, Default)]
 pub struct Tasks {
@@ -172,7 +174,7 @@ fn can_be_retried(task: &Task) -> bool {
 }
 
 fn retry(world: &mut World, home: usize, task: usize) {
-    let subject = Some(format!("retry-{task}"));
+    let subject = Some(format!("{RETRY}{task}"));
     world.begin_flow(home, subject, move |host| async move { _ = Workflows::on(host).retry(&id(task)).await });
 }
 
@@ -264,7 +266,8 @@ impl Simulation {
             return;
         };
         let open = |driver: &Driver| open_tasks(&driver.world, home, driver.programs.tasks.made);
-        let have_ended = |driver: &Driver| open(driver).is_empty();
+        // A retry that is under way opens its task again.
+        let have_ended = |driver: &Driver| open(driver).is_empty() && !driver.world.flows.is_any_busy(RETRY);
         let in_time = self.pursue(self.driver.world.now_us + END_US, 300_000, have_ended, |driver| {
             open(driver).into_iter().for_each(|task| Tasks::end_task(&mut driver.world, home, task));
         });
