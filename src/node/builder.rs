@@ -260,6 +260,8 @@ impl Builder {
             // sled's file and its cache reach their size after about 50 flushes, which by default take an hour.
             let (flush_ms, kept_log_bytes) = (10_000, 2 << 20);
             self.limits = Limits { away_ms, leftovers_ms, departed_ms, flush_ms, kept_log_bytes, ..self.limits };
+            // These lists keep a number of entries, whatever their age.
+            self.limits = Limits { recent_changes: 4_096, audit_records: 256, signed_heads: 8, ..self.limits };
         }
         self
     }

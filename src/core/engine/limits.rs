@@ -123,6 +123,14 @@ pub struct Limits {
     pub visited_at_once: usize,
     /// The maximum number of incidents to keep.
     pub incidents: usize,
+    /// The number of recent changes whose names are kept, once for watches and once for checkpoints. Each takes 24
+    /// bytes. After more changes, a watch cannot resume, and a checkpoint compares the position of each document.
+    pub recent_changes: usize,
+    /// The maximum number of records in the audit, in memory and on disk. Each takes about 500 bytes.
+    pub audit_records: usize,
+    /// The maximum number of signed heads to keep for another node, at about 150 bytes each. Above it, half of the
+    /// older ones are removed. A node publishes at most one a minute, so by default the last half hour has no gaps.
+    pub signed_heads: usize,
     /// The target number of voters. It must be odd. A cluster with too few members uses the highest possible odd
     /// number.
     pub voters: usize,
@@ -182,6 +190,9 @@ impl Default for Limits {
             indexed_together: 64,
             visited_at_once: 4_096,
             incidents: 64,
+            recent_changes: 65_536,
+            audit_records: 65_536,
+            signed_heads: 64,
             voters: 5,
             registers: 1_024,
             registers_max: 1 << 20,

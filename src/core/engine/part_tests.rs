@@ -164,7 +164,7 @@ fn ops_are_durable_only_after_the_disk_has_answered() {
 #[test]
 fn the_audit_records_a_repeated_incident_once() {
     let mut a = Fixture::new(1);
-    let mut audit = Audit::load(a.own.keys.clone(), BTreeMap::new());
+    let mut audit = Audit::load(a.own.keys.clone(), BTreeMap::new(), &a.config.limits);
     audit.wake(None, 0, &mut lend!(audit, a, a.now));
     let before = audit.records().len();
     (0..2).for_each(|_| a.out.raise(Incident::Diverged { peer: a.own.id.node.into() }, a.now));

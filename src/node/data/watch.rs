@@ -1,6 +1,6 @@
 //! Watches changes of documents, in the order in which they became visible at this node.
 //!
-//! A ring buffer keeps the names of the last [`RING_MAX`] changed documents. A watch takes the next name and then reads
+//! A ring buffer keeps the names of the most recently changed documents. A watch takes the next name and then reads
 //! the document as it is now. So a slow reader gets fewer but newer states. If the ring has dropped a change that a
 //! watch needs, the watch ends. So a reader never misses changes silently.
 
@@ -23,7 +23,7 @@ use crate::Broken;
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::runtime::ring::{Entry, RING_MAX, WATCHES_MAX, document_of, note_of};
+use crate::runtime::ring::{Entry, WATCHES_MAX, document_of, note_of};
 use crate::runtime::watchers::{Wants, Watcher};
 
 /// A position in a node's sequence of changes. It is valid only at that node, and only until the node restarts.
@@ -276,7 +276,7 @@ fn watch_ring(
 
 /// Makes the ring drop all changes so far, for the tests of watches.
 pub fn overflow_ring(node: &DataNode) {
-    node.inner.ring.push(&vec![Arc::from("other/1"); RING_MAX + 1]);
+    node.inner.ring.push(&vec![Arc::from("other/1"); node.inner.ring.len_max + 1]);
 }
 
 #[cfg(test)]

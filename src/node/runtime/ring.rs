@@ -15,9 +15,6 @@ use super::watchers::Watchers;
 use crate::runtime::names::{is_internal, is_record};
 use crate::runtime::watchers::{Follower, Wants, Watcher};
 
-/// The number of changes to keep, so that a watch can resume.
-pub const RING_MAX: usize = 65_536;
-
 /// The maximum number of watches that can be open at the same time.
 pub const WATCHES_MAX: usize = 65_536;
 
@@ -55,6 +52,8 @@ type Entries = (u64, VecDeque<Entry>);
 #[derive(Debug)]
 pub(crate) struct Ring {
     pub run: u32,
+    /// The number of changes to keep, so that a watch can resume.
+    pub len_max: usize,
     entries: Mutex<Entries>,
     moved: signal::Sender<u64>,
     open: Mutex<Watchers>,
@@ -62,9 +61,9 @@ pub(crate) struct Ring {
 }
 
 impl Ring {
-    pub fn new(run: u32) -> Self {
+    pub fn new(run: u32, len_max: usize) -> Self {
         let (entries, open, rule_changes) = Default::default();
-        Self { run, entries, moved: signal::channel(0).0, open, rule_changes }
+        Self { run, len_max, entries, moved: signal::channel(0).0, open, rule_changes }
     }
 
     /// The number of open watches.
@@ -124,7 +123,7 @@ impl Ring {
                 }
             }
             // Remove first. A push to a full buffer would double its capacity.
-            if entries.1.len() == RING_MAX {
+            if entries.1.len() == self.len_max {
                 entries.1.pop_front();
             }
             entries.1.push_back(entry);
@@ -244,12 +243,14 @@ pub(crate) fn note_of(conflict: &Conflict) -> ConflictNote {
 mod tests {
     use super::*;
 
+    const LEN_MAX: usize = 1_024;
+
     #[test]
     fn a_follower_sleeps_through_other_changes_and_misses_none_of_its_own() {
-        let (ring, own) = (Ring::new(0), [Arc::<str>::from("own/1")]);
+        let (ring, own) = (Ring::new(0, LEN_MAX), [Arc::<str>::from("own/1")]);
         let follower = ring.follow(|name| name.starts_with("own/"));
         let is_woken = || futures::FutureExt::now_or_never(follower.changed()).is_some();
-        let overflow = || ring.push(&vec![Arc::from("other/1"); RING_MAX + 1]);
+        let overflow = || ring.push(&vec![Arc::from("other/1"); LEN_MAX + 1]);
         let (position, _) = ring.documents_since(None, &follower);
         overflow();
         assert!(!is_woken());
@@ -264,10 +265,10 @@ mod tests {
 
     #[test]
     fn a_change_that_the_ring_dropped_is_reported_as_a_gap() {
-        let ring = Ring::new(1);
-        let names: Vec<Arc<str>> = (0..RING_MAX + 10).map(|n| format!("vms/{n}").into()).collect();
+        let ring = Ring::new(1, LEN_MAX);
+        let names: Vec<Arc<str>> = (0..LEN_MAX + 10).map(|n| format!("vms/{n}").into()).collect();
         ring.push(&names);
-        assert!(ring.entries.lock().1.capacity() < 2 * RING_MAX);
+        assert!(ring.entries.lock().1.capacity() < 2 * LEN_MAX);
         let (mut lost, mut kept) = (9, 10);
         let next = |count: &mut u64, prefix: &str, all: bool| {
             let watcher = Watcher::new(prefix, if all { Wants::DocumentsAndConflicts } else { Wants::Documents });
@@ -288,11 +289,11 @@ mod tests {
     #[test]
     fn a_watch_sleeps_through_other_changes_and_keeps_its_place() {
         use futures::FutureExt;
-        let (ring, watcher, mut count) = (Ring::new(1), Arc::new(Watcher::new("vms/", Wants::Documents)), 0);
+        let (ring, watcher, mut count) = (Ring::new(1, LEN_MAX), Arc::new(Watcher::new("vms/", Wants::Documents)), 0);
         ring.open.lock().insert(watcher.clone());
         let mut next = || ring.next(&mut count, &watcher).map(document_of);
         assert_eq!(next(), Ok(None));
-        let others = vec![Arc::from("other/1"); RING_MAX + 1];
+        let others = vec![Arc::from("other/1"); LEN_MAX + 1];
         ring.push(&others);
         assert!(watcher.wake.notified().now_or_never().is_none());
         ring.push(&["vms/a".into(), "other/1".into(), "vms/b".into()]);

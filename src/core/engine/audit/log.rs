@@ -23,14 +23,12 @@ use crate::engine::keys::Keys;
 use crate::engine::members::Membership;
 use crate::engine::outbox::Outbox;
 use crate::engine::rows::persist::{StoreWrite, Tree, WriteBatch};
-use crate::engine::{Mutant, Now};
+use crate::engine::{Limits, Mutant, Now};
 use crate::history::audit::chain::Appended;
 use crate::history::audit::row::{own_range, split_imported};
 use crate::history::audit::{Chain, Check, Entry, Imported, Index, Kind, RecordRef, Report, SignedHead, verify};
 
-/// The maximum number of records to keep in memory and on disk. At 500 bytes each, they take about 32 MB. [`BYTES_MAX`]
-/// limits their total size.
-pub const RECORDS_MAX: usize = 65_536;
+/// The maximum size of all records. [`Limits::audit_records`] limits their number.
 pub const BYTES_MAX: usize = 32 << 20;
 /// The maximum number of records that may wait for the disk. Further records are counted and dropped.
 pub const UNSTORED_MAX: u64 = 8_192;
@@ -92,12 +90,13 @@ pub(in crate::engine) struct Context<'a> {
 
 impl Audit {
     /// Loads the rows of the tree. Reports damage, but never fails.
-    pub(in crate::engine) fn load(keys: Arc<dyn Keys>, held: BTreeMap<Vec<u8>, Vec<u8>>) -> Self {
+    pub(in crate::engine) fn load(keys: Arc<dyn Keys>, held: BTreeMap<Vec<u8>, Vec<u8>>, limits: &Limits) -> Self {
         let node = keys.node();
         let check: Check<'_> = &|node, message, signature| keys.verify(node, message, signature);
         let (first, end) = own_range();
         let (mut records, mut imported) = (BTreeMap::new(), BTreeMap::new());
-        let (mut signed_heads, mut recorded_conflicts) = (SignedHeads::default(), RecordedConflicts::default());
+        let (mut signed_heads, mut recorded_conflicts) =
+            (SignedHeads::new(limits.signed_heads), RecordedConflicts::default());
         for (key, row) in held {
             if key >= first && key < end {
                 records.insert(key, row);
@@ -111,7 +110,7 @@ impl Audit {
                 imported.insert(key, row);
             }
         }
-        let mut index = Index::new(RECORDS_MAX);
+        let mut index = Index::new(limits.audit_records);
         let (mut chain, _) = Chain::load(node, &records, check, |record| index.insert(record));
         let own: Vec<SignedHead> = signed_heads.of(&node).copied().collect();
         let at_start = verify(node, &records, &own, check);

@@ -3,13 +3,10 @@
 //! [`retention`](crate::history::audit::retention).
 
 use super::Context;
-use super::log::{Audit, BYTES_MAX, RECORDS_MAX};
+use super::log::{Audit, BYTES_MAX};
 use crate::history::audit::row::{BASE_KEY, key_of};
 use crate::history::audit::{Check, Kind, RecordRef, Retention, SignedHead};
 
-/// A cut removes a quarter of the records, so that cuts are rare.
-const KEPT_RECORDS: usize = RECORDS_MAX / 4 * 3;
-const KEPT_BYTES: usize = BYTES_MAX / 4 * 3;
 /// The interval between checks for records that are too old, in ms.
 const LOOK_MS: u64 = 60_000;
 /// No record counts as too old for this long after a start, in ms. A host can boot with a clock that is years ahead.
@@ -38,20 +35,22 @@ impl Audit {
             .any(|(_, row)| RecordRef::decode(row).map_or(true, |record| record.kind != Kind::Retained))
     }
 
-    /// The number of records that should remain after a full audit is cut.
-    fn fitting(&self) -> usize {
+    /// The number of records that should remain after a full audit is cut. A cut removes a quarter, so that cuts are
+    /// rare.
+    fn fitting(&self, records_max: usize) -> usize {
         let mut bytes = 0;
         let newest = self.records.values().rev();
         let fits = newest.take_while(|row| {
             bytes += row.len();
-            bytes <= KEPT_BYTES
+            bytes <= BYTES_MAX / 4 * 3
         });
-        fits.take(KEPT_RECORDS).count()
+        fits.take(records_max / 4 * 3).count()
     }
 
     pub(super) fn retain_if_full(&mut self, cx: &mut Context<'_>) {
-        if self.records.len() > RECORDS_MAX || self.bytes > BYTES_MAX {
-            let records_max = self.fitting() as u64;
+        let records_max = cx.documents.config.limits.audit_records;
+        if self.records.len() > records_max || self.bytes > BYTES_MAX {
+            let records_max = self.fitting(records_max) as u64;
             self.cut(Retention { records_max, ..Retention::default() }, cx);
         }
     }

@@ -12,10 +12,6 @@ use crate::clock::NodeId;
 use crate::history::audit::{Hash, SignedHead};
 
 const PREFIX: u8 = 1;
-/// The maximum number of signed heads to keep for another node. Above this limit, half of the older signed heads are
-/// removed. A node publishes at most one signed head per minute, so the last half hour has no gaps. A signed head takes
-/// about 150 bytes.
-pub const SIGNED_HEADS_OF_NODE_MAX: usize = 64;
 /// The maximum number of its own signed heads that this node keeps. Together they take about 300 KB. The node can
 /// delete old records only up to one of these signed heads.
 pub const OWN_SIGNED_HEADS_MAX: usize = 2_048;
@@ -23,9 +19,10 @@ pub const OWN_SIGNED_HEADS_MAX: usize = 2_048;
 /// signed heads for each node, the total is about 80 MB.
 pub const NODES_MAX: usize = 4_096;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct SignedHeads {
     of: BTreeMap<NodeId, BTreeMap<(u64, Hash), SignedHead>>,
+    of_other_max: usize,
 }
 
 pub(super) fn is_key(key: &[u8]) -> bool {
@@ -37,6 +34,11 @@ fn key_of(signed_head: &SignedHead) -> Vec<u8> {
 }
 
 impl SignedHeads {
+    /// Keeps up to `of_other_max` signed heads of each other node.
+    pub(super) fn new(of_other_max: usize) -> Self {
+        Self { of: BTreeMap::new(), of_other_max }
+    }
+
     /// Signed heads of a node, oldest first.
     pub fn of(&self, node: &NodeId) -> impl Iterator<Item = &SignedHead> {
         self.of.get(node).into_iter().flat_map(BTreeMap::values)
@@ -72,7 +74,7 @@ impl SignedHeads {
             return;
         }
         rows.put(key_of(signed_head), signed_head.encode());
-        let most = if own { OWN_SIGNED_HEADS_MAX } else { SIGNED_HEADS_OF_NODE_MAX };
+        let most = if own { OWN_SIGNED_HEADS_MAX } else { self.of_other_max };
         if held.len() > most {
             let thinned: Vec<(u64, Hash)> = held.keys().take(most / 2).step_by(2).copied().collect();
             for gone in thinned.iter().filter_map(|key| held.remove(key)) {
@@ -99,14 +101,14 @@ mod tests {
 
     #[test]
     fn old_signed_heads_are_thinned_and_the_newest_all_kept() {
-        let (mut signed_heads, mut rows) = (SignedHeads::default(), Rows::default());
+        let (mut signed_heads, mut rows) = (SignedHeads::new(64), Rows::default());
         (0..1_000).for_each(|n| signed_heads.hold(&signed_head(n), false, &mut rows));
         let held: Vec<u64> = signed_heads.of(&NodeId([7; 32])).map(|signed_head| signed_head.index).collect();
-        assert!(held.len() <= SIGNED_HEADS_OF_NODE_MAX && held.ends_with(&[997, 998, 999]), "{held:?}");
+        assert!(held.len() <= 64 && held.ends_with(&[997, 998, 999]), "{held:?}");
         assert!(held[0] < 900, "some of the old ones stay: {held:?}");
         let kept: Vec<_> = rows.take().into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
         assert_eq!(kept.len(), held.len());
-        let mut read = SignedHeads::default();
+        let mut read = SignedHeads::new(64);
         kept.iter().for_each(|(key, value)| assert!(is_key(key) && read.load(value).is_some()));
         assert_eq!(read.iter().collect::<Vec<_>>(), signed_heads.iter().collect::<Vec<_>>());
     }

@@ -163,12 +163,12 @@ fn only_a_voter_signs_the_join_of_another_member_at_once() {
 #[ignore = "slow"]
 fn the_oldest_records_are_cut_at_a_signed_head_and_the_rest_still_verifies() {
     let mut world = TestCluster::new(1);
-    for n in 0..super::log::RECORDS_MAX + 5_000 {
+    for n in 0..Limits::default().audit_records + 5_000 {
         world.put(0, &format!("conflicts/c{}", n % 100), json!({ "status": "resolved", "by": "alice", "n": n }));
     }
     world.settle();
     let audit = world.replica(0).audit();
-    assert!(audit.records().len() <= super::log::RECORDS_MAX + 1, "{}", audit.records().len());
+    assert!(audit.records().len() <= Limits::default().audit_records + 1, "{}", audit.records().len());
     assert!(audit.chain().span().0 > 0, "some records were removed");
     let on_disk = world.disk(0).keys().filter(|(tree, key)| *tree == Tree::Audit && key[0] == 0).count();
     assert_eq!(on_disk, audit.records().len());
@@ -176,6 +176,23 @@ fn the_oldest_records_are_cut_at_a_signed_head_and_the_rest_still_verifies() {
     assert!(verified.whole && verified.now.base.is_some(), "{verified:?}");
     world.restart(0, None);
     assert!(world.replica(0).audit().verify(&world.id(0)).unwrap().whole);
+}
+
+#[test]
+fn a_small_audit_stays_small_and_still_verifies() {
+    let limits = Limits { audit_records: 32, signed_heads: 4, flush_ms: 0, ..Limits::default() };
+    let mut world = TestCluster::with_limits(2, limits);
+    for n in 0..80 {
+        world.put(0, "policies/p", json!({ "definition": { "rules": [], "about": n.to_string() } }));
+        world.run(7_500);
+        // The base of the chain is one more row.
+        assert!(world.replica(0).audit().records().len() <= 33);
+        assert!(world.replica(1).audit().signed_heads().of(&world.id(0)).count() <= 4);
+    }
+    let (own, other) = (world.replica(0).audit(), world.replica(1).audit());
+    let signed_heads: Vec<_> = other.signed_heads().of(&world.id(0)).copied().collect();
+    assert!(own.chain().span().0 > 48 && signed_heads.iter().any(|it| it.index >= own.chain().span().0));
+    assert!(own.verify(&world.id(0)).unwrap().whole);
 }
 
 pub(super) fn rules(world: &mut TestCluster, collection: &str, definition: Json) {
@@ -271,7 +288,7 @@ fn old_records_are_removed_even_if_there_are_few() {
 fn a_tick_looks_for_old_records_once_a_minute_and_a_quiet_node_has_no_output() {
     let mut node = Fixture::new(1);
     node.add_member(node.own.id.node);
-    let mut audit = super::Audit::load(node.own.keys.clone(), Default::default());
+    let mut audit = super::Audit::load(node.own.keys.clone(), Default::default(), &Limits::default());
     audit.wake(None, 0, &mut lend!(audit, node, node.now));
     audit.on_stored(audit.head().unwrap(), &mut lend!(audit, node, node.now));
     node.pass(120_000);
@@ -297,7 +314,7 @@ fn the_members_of_a_quiet_cluster_do_not_all_publish_at_once_after_the_same_even
         let mut node = Fixture::new(n);
         node.add_member(node.own.id.node);
         (0..200).for_each(|other| node.add_member(NodeId([other; 32])));
-        let mut audit = super::Audit::load(node.own.keys.clone(), Default::default());
+        let mut audit = super::Audit::load(node.own.keys.clone(), Default::default(), &Limits::default());
         audit.wake(None, 0, &mut lend!(audit, node, node.now));
         audit.on_stored(audit.head().unwrap(), &mut lend!(audit, node, node.now));
         node.pass(120_000);

@@ -115,8 +115,8 @@ impl Budget {
 
 #[cfg(test)]
 mod tests {
-    use super::super::log::RECORDS_MAX;
     use super::*;
+    use crate::engine::Limits;
 
     fn alert(subject: u64) -> Entry {
         Entry::new(Kind::Alert, "n", 0).detail(json!({ "change": "fired", "alert": "vm_down", "subject": subject }))
@@ -135,7 +135,7 @@ mod tests {
         assert!(budget.admits(&lost, events * EVERY_MS), "the alerts have left a reserve");
         reports.extend(budget.report(u64::MAX / 2));
         assert_eq!(single + reports.iter().map(|it| it.1["counts"]["alert"].as_u64().unwrap()).sum::<u64>(), events);
-        assert!(single as usize + reports.len() < RECORDS_MAX / 2);
+        assert!(single as usize + reports.len() < Limits::default().audit_records / 2);
     }
 
     #[test]

@@ -50,8 +50,9 @@ impl Turnover {
 
 #[cfg(test)]
 mod tests {
-    use super::super::log::{BYTES_MAX, RECORDS_MAX};
+    use super::super::log::BYTES_MAX;
     use super::*;
+    use crate::engine::Limits;
 
     #[test]
     fn a_year_with_500_replacements_a_day_is_counted_and_leaves_room_in_the_audit() {
@@ -64,7 +65,7 @@ mod tests {
         shared.extend(turnover.close(u64::MAX));
         let counts = shared.iter().flat_map(|it| it["counts"].as_object().unwrap().values());
         assert_eq!(single + counts.map(|count| count.as_u64().unwrap()).sum::<u64>(), 365_000);
-        assert!(single as usize + shared.len() < RECORDS_MAX / 3);
+        assert!(single as usize + shared.len() < Limits::default().audit_records / 3);
         assert!(shared.iter().map(|it| it.to_string().len()).sum::<usize>() < BYTES_MAX / 3);
     }
 }

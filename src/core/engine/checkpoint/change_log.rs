@@ -7,11 +7,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::clock::Clock;
-use crate::engine::Deferred;
 use crate::engine::state::{Named, State};
+use crate::engine::{Deferred, Limits};
 
-/// The list takes at most 1.5 MiB. After more changes, a checkpoint compares the position of each document.
-const CHANGED_MAX: usize = 1 << 16;
 /// These names take about 8 MiB. After more deletions, a checkpoint is a full one.
 const GONE_MAX: usize = 1 << 17;
 /// Up to this number of changed documents, the list is faster than a scan of the snapshot.
@@ -25,6 +23,7 @@ pub(in crate::engine) struct ChangeLog {
     cut: Option<u64>,
     /// Has each document at most once between two checkpoints.
     changed: Names,
+    changed_max: usize,
     /// The documents that have left the state.
     gone: Names,
     /// A clock, and the number of its ops.
@@ -40,12 +39,16 @@ struct Names {
 }
 
 impl ChangeLog {
+    pub fn new(limits: &Limits) -> Self {
+        Self { changed_max: limits.recent_changes, ..Self::default() }
+    }
+
     /// Reads the feed up to its end. Call this before the state forgets its changes.
     pub fn read_changes(&mut self, state: &mut State) {
         let Some(cut) = self.cut else { return };
         for change in state.read_changes(&mut self.position) {
             if change.pages_since.is_some_and(|since| since <= cut) {
-                self.changed.push(self.position, &change.name, CHANGED_MAX);
+                self.changed.push(self.position, &change.name, self.changed_max);
             }
             if change.is_gone {
                 self.gone.push(self.position, &change.name, GONE_MAX);
@@ -86,7 +89,7 @@ impl ChangeLog {
     /// Drops all listed changes, as many later ones would.
     #[cfg(test)]
     pub fn overflow(&mut self) {
-        (0..CHANGED_MAX).for_each(|_| self.changed.push(self.position, &"other/1".into(), CHANGED_MAX));
+        (0..self.changed_max).for_each(|_| self.changed.push(self.position, &"other/1".into(), self.changed_max));
     }
 }
 
