@@ -57,19 +57,29 @@ async fn a_worker_that_never_ends_passes_and_its_expectations_are_checked() {
 
 #[tokio::test]
 #[ignore = "slow: runs a scenario in real time"]
-async fn a_conflict_and_a_broken_rule_fail_with_their_story() {
+async fn a_conflict_and_a_missed_deadline_fail_with_their_story() {
     let scenario = r#"expect = [{ oracle = "no-conflicts" }, { oracle = "converged", within = "1ms", after = "heal" }]
-        collections.seats.fields.holder = { type = "contested", resolver = "manual" }
-        collections.claims.rules = [{ name = "one claim for each seat", exclusive = "seat" }]"#;
-    let script = r#"for n in $(seq 15); do sleep 0.2; "$F" put seats/$n "{\"holder\":\"$FOLKMOOT_NODE\"}"
-        [ $n != 10 ] || "$F" put "claims/$FOLKMOOT_NODE" '{"seat":"a"}'; done"#;
+        collections.seats.fields.holder = { type = "contested", resolver = "manual" }"#;
+    // The clock names the seat, so both sides write the same one even if they work at different speeds.
+    let script = r#"while sleep 0.2; do "$F" put seats/$(date +%s) "{\"holder\":\"$FOLKMOOT_NODE\"}"; done"#;
     let (ended, report, junit) = chaos(&format!("{scenario}{SPLIT}"), &[], script).await;
     ended.failed(9);
-    assert_failures(
-        &report,
-        &["one claim for each seat", "conflict in the field `holder`", "1ms after the last fault"],
-    );
-    for part in ["claims/node-1", "claims/node-3", "partition node-1 | node-2 node-3", "--seed 1 -- sh -c 'for n"] {
+    assert_failures(&report, &["conflict in the field `holder`", "1ms after the last fault"]);
+    for part in ["partition node-1 | node-2 node-3", "--seed 1 -- sh -c 'while sleep"] {
+        assert!(junit.contains(part), "{part} is not in {junit}");
+    }
+}
+
+// A broken rule is a conflict too. In one run with the test above, `no-conflicts` would name whichever came first.
+#[tokio::test]
+#[ignore = "slow: runs a scenario in real time"]
+async fn a_broken_rule_fails_with_its_documents() {
+    let scenario = r#"collections.claims.rules = [{ name = "one claim for each seat", exclusive = "seat" }]"#;
+    let script = r#"while sleep 0.2; do "$F" put "claims/$FOLKMOOT_NODE" '{"seat":"a"}'; done"#;
+    let (ended, report, junit) = chaos(&format!("{scenario}{SPLIT}"), &[], script).await;
+    ended.failed(9);
+    assert_failures(&report, &["one claim for each seat"]);
+    for part in ["claims/node-1", "claims/node-3"] {
         assert!(junit.contains(part), "{part} is not in {junit}");
     }
 }
