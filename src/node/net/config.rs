@@ -78,7 +78,7 @@ impl fmt::Debug for Config {
 
 /// The maximum number of connections to one peer. It must be above 1, because a restarted peer can dial before this
 /// node notices that the old connection is dead.
-pub(super) const CONNECTIONS_PER_PEER_MAX: u32 = 4;
+pub(super) const CONNECTIONS_PER_PEER_MAX: usize = 4;
 /// The maximum number of concurrent outgoing handshakes. Each needs a file descriptor. At least as many incoming ones
 /// can run (see `handshakes`).
 pub(super) const PENDING_MAX: u32 = 128;

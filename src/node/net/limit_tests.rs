@@ -5,9 +5,40 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::message::Lane;
+use libp2p::core::Endpoint;
+use libp2p::core::muxing::StreamMuxerExt;
+use libp2p::core::transport::{DialOpts, PortUse, Transport};
+use libp2p::identity::Keypair;
+use libp2p::tcp;
 
+use super::config::{CONNECTIONS_PER_PEER_MAX, PENDING_MAX};
 use super::tests::{Node, config, noise, wait_until, with_seed};
-use super::{Config, Limits, start};
+use super::{Config, Limits, start, transport};
+
+#[tokio::test]
+async fn one_peer_gets_only_a_few_connections() {
+    let alice = Node::start(config(1)).await;
+    let tcp = tcp::tokio::Transport::new(tcp::Config::default());
+    let mut greedy = transport::secure(tcp, &Keypair::generate_ed25519()).unwrap();
+    let options = DialOpts { role: Endpoint::Dialer, port_use: PortUse::New };
+    let dials = (0..=CONNECTIONS_PER_PEER_MAX).map(|_| greedy.dial(alice.address.parse().unwrap(), options).unwrap());
+    for (_, mut connection) in futures::future::try_join_all(dials).await.unwrap() {
+        tokio::spawn(std::future::poll_fn(move |context| connection.poll_unpin(context)));
+    }
+    wait_until(|| alice.handle.statistics().refused == 1).await;
+}
+
+#[tokio::test]
+async fn a_failed_handshake_makes_room_for_the_next() {
+    let mut alice = Node::start(Config { limits: Limits { strangers_max: 1, ..Limits::default() }, ..config(1) }).await;
+    // Twice `PENDING_MAX` may run at once.
+    for refused in 1..=3 * u64::from(PENDING_MAX) {
+        drop(tokio::net::TcpStream::connect(alice.socket()).await.unwrap());
+        wait_until(|| alice.handle.statistics().refused >= refused).await;
+    }
+    let bob = Node::start(with_seed(2, &alice)).await;
+    alice.link_up(bob.id).await;
+}
 
 #[tokio::test]
 async fn strangers_have_their_own_limit_and_never_keep_a_member_out() {

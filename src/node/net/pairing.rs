@@ -2,10 +2,14 @@
 //!
 //! The node with the smaller id opens links. [`hello`](super::hello) describes how both nodes agree. [`Pairing`] knows
 //! all connections, attempts and links.
+//!
+//! It also limits the connections. libp2p's `connection_limits` would keep an entry for every peer that it has ever
+//! seen, so a node would grow with each host that an autoscaling group replaces.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -13,7 +17,7 @@ use folkmoot_core::clock::NodeId;
 use futures::AsyncWriteExt;
 use libp2p::core::transport::PortUse;
 use libp2p::core::{ConnectedPoint, Endpoint, Multiaddr};
-use libp2p::swarm::behaviour::{ConnectionClosed, ConnectionEstablished};
+use libp2p::swarm::behaviour::{ConnectionClosed, ConnectionEstablished, DialFailure, ListenFailure};
 use libp2p::swarm::{
     CloseConnection, ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, NotifyHandler, OneShotHandler,
     OneShotHandlerConfig, SubstreamProtocol, THandlerOutEvent, ToSwarm,
@@ -24,6 +28,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::address::without_peer;
+use super::config::{CONNECTIONS_PER_PEER_MAX, PENDING_MAX};
 use super::dial::Planner;
 use super::event::LinkId;
 use super::hello::{GREETING_MAX, Greet, Greeting, Hello, Nonce};
@@ -91,6 +96,9 @@ type Handler = OneShotHandler<Greet, Greet, Greeting>;
 #[derive(Debug)]
 pub(super) struct Pairing {
     run: Run,
+    /// The connections whose handshakes have not ended yet.
+    accepting: BTreeSet<ConnectionId>,
+    dialling: BTreeSet<ConnectionId>,
     connections: BTreeMap<ConnectionId, Connection>,
     attempts: BTreeMap<NodeId, Attempt>,
     links: BTreeMap<NodeId, Link>,
@@ -112,6 +120,10 @@ impl NetworkBehaviour for Pairing {
         _: &Multiaddr,
         _: &Multiaddr,
     ) -> Result<(), ConnectionDenied> {
+        // The margin is for the handshakes that `Limited` has ended, until their tasks have closed the sockets.
+        let max = self.run.shared.handshakes_max.load(Relaxed) + PENDING_MAX as usize;
+        has_room(self.accepting.len(), max, "incoming handshakes")?;
+        self.accepting.insert(id);
         self.on_pending(id);
         Ok(())
     }
@@ -123,6 +135,8 @@ impl NetworkBehaviour for Pairing {
         _: &[Multiaddr],
         _: Endpoint,
     ) -> Result<Vec<Multiaddr>, ConnectionDenied> {
+        has_room(self.dialling.len(), PENDING_MAX as usize, "outgoing handshakes")?;
+        self.dialling.insert(id);
         self.on_pending(id);
         let Some(peer) = peer else { return Ok(Vec::new()) };
         self.admit(id, &peer)?;
@@ -140,6 +154,7 @@ impl NetworkBehaviour for Pairing {
         _: &Multiaddr,
         _: &Multiaddr,
     ) -> Result<Handler, ConnectionDenied> {
+        self.on_handshake(id, &peer)?;
         let is_member = key::node_id(&peer).is_some_and(|node| self.planner().is_member(&node));
         let max = self.run.shared.config.limits.strangers_max;
         if !is_member && self.stranger_count() >= max {
@@ -156,6 +171,7 @@ impl NetworkBehaviour for Pairing {
         _: Endpoint,
         _: PortUse,
     ) -> Result<Handler, ConnectionDenied> {
+        self.on_handshake(id, &peer)?;
         self.admit(id, &peer)
     }
 
@@ -168,6 +184,8 @@ impl NetworkBehaviour for Pairing {
                 let reason = cause.map_or_else(|| "the connection was closed".to_owned(), |cause| chain(cause));
                 self.on_disconnected(connection_id, &reason);
             }
+            FromSwarm::DialFailure(DialFailure { connection_id, .. }) => _ = self.dialling.remove(&connection_id),
+            FromSwarm::ListenFailure(ListenFailure { connection_id, .. }) => _ = self.accepting.remove(&connection_id),
             _ => {}
         }
     }
@@ -202,10 +220,16 @@ impl NetworkBehaviour for Pairing {
     }
 }
 
+fn has_room(count: usize, max: usize, what: &str) -> Result<(), ConnectionDenied> {
+    if count < max { Ok(()) } else { Err(ConnectionDenied::new(format!("this node has {max} {what} already"))) }
+}
+
 impl Pairing {
     pub fn new(run: Run) -> Self {
         Self {
             run,
+            accepting: BTreeSet::new(),
+            dialling: BTreeSet::new(),
             connections: BTreeMap::new(),
             attempts: BTreeMap::new(),
             links: BTreeMap::new(),
@@ -272,6 +296,13 @@ impl Pairing {
 
     fn on_pending(&mut self, id: ConnectionId) {
         self.newest = self.newest.max(Some(id));
+    }
+
+    fn on_handshake(&mut self, id: ConnectionId, peer: &PeerId) -> Result<(), ConnectionDenied> {
+        self.accepting.remove(&id);
+        self.dialling.remove(&id);
+        let count = self.connections.values().filter(|connection| connection.peer_id == *peer).count();
+        has_room(count, CONNECTIONS_PER_PEER_MAX, "connections to that peer")
     }
 
     fn admit(&self, id: ConnectionId, peer: &PeerId) -> Result<Handler, ConnectionDenied> {

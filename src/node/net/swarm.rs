@@ -180,7 +180,6 @@ impl Loop {
         let (handshakes_max, strangers) = (free.max(PENDING_MAX as usize), self.pairing().stranger_count());
         self.shared.handshakes_max.store(handshakes_max, Relaxed);
         self.shared.strangers.store(strangers, Relaxed);
-        *self.swarm.behaviour_mut().limits.limits_mut() = transport::limits(handshakes_max);
     }
 
     /// Tells the node at which addresses it can be dialled, and whether it can be dialled at all.

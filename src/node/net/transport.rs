@@ -13,10 +13,10 @@ use libp2p::identity::Keypair;
 use libp2p::kad::store::MemoryStore;
 use libp2p::swarm::behaviour::toggle::Toggle;
 use libp2p::swarm::{self, NetworkBehaviour, Swarm};
-use libp2p::{PeerId, StreamProtocol, connection_limits, identify, kad, mdns, noise, tcp, yamux};
+use libp2p::{PeerId, StreamProtocol, identify, kad, mdns, noise, tcp, yamux};
 
 use super::address::is_loopback;
-use super::config::{CONNECTIONS_PER_PEER_MAX, Error, PENDING_MAX};
+use super::config::Error;
 use super::handshakes::Limited;
 use super::link::Run;
 use super::names::Named;
@@ -46,9 +46,7 @@ const MDNS_ADDRESSES_MAX: usize = 64;
 #[derive(NetworkBehaviour)]
 #[behaviour(prelude = "libp2p::swarm::derive_prelude")]
 pub(super) struct Behaviour {
-    // `limits` and `pairing` can refuse a connection. They come first, so that the other behaviours never see a refused
-    // connection.
-    pub limits: connection_limits::Behaviour,
+    // `pairing` can refuse a connection. It comes first, so that the other behaviours never see a refused connection.
     pub pairing: Pairing,
     pub requests: Requests,
     identify: identify::Behaviour,
@@ -111,7 +109,7 @@ async fn refuse_http(socket: &tokio::net::TcpStream) -> io::Result<()> {
     }
 }
 
-fn secure<T>(transport: T, keypair: &Keypair) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>>
+pub(super) fn secure<T>(transport: T, keypair: &Keypair) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>>
 where
     T: Transport + Send + Unpin + 'static,
     T::Output: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -152,15 +150,6 @@ fn with_quic(
     quic.or_transport(tcp).map(|either, _| either.into_inner()).boxed()
 }
 
-/// The limits that do not depend on who the peer is. [`Pairing`] limits the strangers.
-pub(super) fn limits(handshakes_max: usize) -> connection_limits::ConnectionLimits {
-    connection_limits::ConnectionLimits::default()
-        .with_max_established_per_peer(Some(CONNECTIONS_PER_PEER_MAX))
-        // This also counts the handshakes that `Limited` has ended, until their tasks have closed the sockets.
-        .with_max_pending_incoming(u32::try_from(handshakes_max + PENDING_MAX as usize).ok())
-        .with_max_pending_outgoing(Some(PENDING_MAX))
-}
-
 fn behaviour(run: Run, keypair: &Keypair) -> Behaviour {
     let peer = keypair.public().to_peer_id();
     let config = &run.shared.config;
@@ -170,7 +159,6 @@ fn behaviour(run: Run, keypair: &Keypair) -> Behaviour {
         .with_push_listen_addr_updates(true)
         .with_cache_size(0);
     Behaviour {
-        limits: connection_limits::Behaviour::new(limits(PENDING_MAX as usize)),
         requests: Requests::default(),
         identify: identify::Behaviour::new(identify),
         mdns: mdns_behaviour(&run.shared, peer).into(),
