@@ -85,9 +85,10 @@ fn with(mutant: Mutant) -> RunOptions {
     RunOptions { hooks: HookChoice { mutant: Some(mutant), rare: 0 }, ..RunOptions::default() }
 }
 
+/// Without optimization, one seed of every scenario takes minutes. The slow tests run them all.
 #[test]
-fn every_scenario_passes_with_one_seed() {
-    for_each(&SCENARIOS, |scenario| _ = passed(&scenario.name, 1));
+fn the_broadest_scenarios_pass_with_one_seed() {
+    for_each(&["whole-node", "everything-at-once", "split-brain-heals"], |name| _ = passed(name, 1));
 }
 
 #[test]

@@ -231,6 +231,7 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_step_grows_with_the_state() {
     // Some steps grow up to a fixed size, which the small state has reached.
     let (small, large) = (story(1_100), story(4_400));
