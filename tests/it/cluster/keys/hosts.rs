@@ -62,10 +62,15 @@ async fn a_second_host_joins_with_the_printed_command_and_a_third_reads_with_a_t
     }
 
     let (third, url) = (seats[2].namespace.as_str(), format!("https://{}:7117", seats[0].address));
-    fs::write(dir.join("connect"), ask(first, &["token", "create", "reader", "--role", "read"])).unwrap();
+    let succeed = |host, words: &[&str]| {
+        let output = on(host, dir, &[&[PROGRAM], words].concat()).output().unwrap();
+        assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    };
+    fs::write(dir.join("connect"), succeed(first, &["token", "create", "reader", "--role", "read"])).unwrap();
     fs::set_permissions(dir.join("connect"), std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-    assert!(ask(third, &["get", "vms/0", "--connect-file", "connect"]).contains("running"));
-    fs::write(dir.join("ca.pem"), ask(first, &["keys", "ca"])).unwrap();
+    assert!(succeed(third, &["get", "vms/0", "--connect-file", "connect"]).contains("running"));
+    fs::write(dir.join("ca.pem"), succeed(first, &["keys", "ca"])).unwrap();
     let words = [PROGRAM, "get", "vms/0", "--api", &url, "--ca-file", "ca.pem"];
     let refused = on(third, dir, &words).output().unwrap();
     let message = String::from_utf8(refused.stderr).unwrap();
