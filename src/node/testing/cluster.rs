@@ -129,8 +129,8 @@ impl TestCluster {
         let listed = node.conflicts().list(&ConflictFilter::default(), usize::MAX - 1);
         let (conflicts, _) = listed.unwrap_or_else(|error| panic!("{error}"));
         if !conflicts.is_empty() {
-            let cuts = self.cuts.lock().clone();
-            let story = Story { node, nodes: &self.nodes, started_ms: self.started_ms, cuts };
+            let (cuts, deadline) = (self.cuts.lock().clone(), Instant::now() + WAIT_MAX);
+            let story = Story { node, nodes: &self.nodes, started_ms: self.started_ms, cuts, deadline };
             panic!("{}", story.tell(&conflicts).await);
         }
     }

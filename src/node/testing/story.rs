@@ -2,9 +2,13 @@
 //!
 //! `clients/python/folkmoot/testing/story.py` writes the same text.
 
+use std::time::Duration;
+
+use folkmoot_contract::History;
 use folkmoot_core::conflict::{Class, Conflict};
 use folkmoot_core::document::Address;
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
 use crate::Node;
 use crate::runtime::handle::wall_ms;
@@ -14,6 +18,8 @@ const SHOWN_MAX: usize = 10;
 /// For a broken rule or a deletion, it shows this many writes of each document.
 const VERSIONS_MAX: usize = 4;
 const VALUE_CHARS_MAX: usize = 160;
+/// How often a story asks again while the node fetches history.
+const POLL: Duration = Duration::from_millis(100);
 
 /// A partition, and when it began and ended.
 #[derive(Debug, Clone)]
@@ -55,6 +61,8 @@ pub(super) struct Story<'a> {
     pub nodes: &'a [Node],
     pub started_ms: u64,
     pub cuts: Vec<Cut>,
+    /// The story waits for missing history until this time.
+    pub deadline: Instant,
 }
 
 impl Story<'_> {
@@ -107,7 +115,7 @@ impl Story<'_> {
         documents.extend(self.counted(conflict, notes).into_iter().flatten().filter(|it| *it != conflict.document));
         for document in documents.iter().take(SHOWN_MAX) {
             let Ok(address) = Address::parse(document) else { continue };
-            match self.node.history().versions(&address, None, VERSIONS_MAX).await {
+            match self.versions(&address).await {
                 Ok(history) => writes.extend(history.items.into_iter().rev().map(|version| Written {
                     at_ms: version.at.0.ms(),
                     node: version.by.join(", "),
@@ -121,6 +129,22 @@ impl Story<'_> {
         let more = documents.len().saturating_sub(SHOWN_MAX);
         notes.extend((more > 0).then(|| format!("  {more} more documents are involved.")));
         writes
+    }
+
+    /// After a partition, a node gets the documents first, and their history a moment later. Without this wait, the
+    /// story would lack the writes of the other side, and so also the partition.
+    async fn versions(&self, address: &Address) -> Result<History, String> {
+        loop {
+            let history = self.node.history().versions(address, None, VERSIONS_MAX).await;
+            let history = history.map_err(|error| error.to_string())?;
+            if history.coverage.complete_from.is_some() {
+                return Ok(history);
+            }
+            if Instant::now() >= self.deadline {
+                return Err(String::from("the node is still fetching their history"));
+            }
+            sleep(POLL).await;
+        }
     }
 
     /// The documents that a rule with `over` counts. If its `where` is not a simple join, it returns all candidates.

@@ -5,13 +5,15 @@
 
 import json
 import re
+import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
-from itertools import islice, product
+from itertools import product
 from typing import Any, NamedTuple
 
 from ..blocking import Client
+from ..documents import path_of
 from ..errors import FolkmootError, Refused
 from ..request import segment
 from ..target import Target
@@ -23,6 +25,8 @@ VERSIONS_MAX = 4
 VALUE_CHARS_MAX = 160
 # A failed test shows this many writes, and gives each node this many seconds to list them.
 LAST_WRITES_MAX, ANSWER_TIME = 20, 10.0
+# A story waits this many seconds for missing history, and asks again at this interval.
+HISTORY_TIME, POLL = 30.0, 0.1
 
 
 class Written(NamedTuple):
@@ -46,6 +50,10 @@ class Fault:
         return in_time and (first.node, second.node) in self.links
 
 
+class _StillFetching(Exception):
+    pass
+
+
 @dataclass
 class Story:
     client: Client
@@ -53,6 +61,7 @@ class Story:
     names: Mapping[str, str]
     started_ms: int
     faults: Sequence[Fault]
+    deadline: float = field(default_factory=lambda: time.monotonic() + HISTORY_TIME)
 
     def tell(self, conflicts: Sequence[Mapping[str, Any]]) -> str:
         count = len(conflicts)
@@ -110,15 +119,29 @@ class Story:
         documents += [name for name in self._counted(conflict, notes) if name != conflict["document"]]
         for document in documents[:SHOWN_MAX]:
             try:
-                for version in reversed(list(islice(self.client.history.versions(document), VERSIONS_MAX))):
+                for version in reversed(self._versions(document)):
                     fields = version.get("written", version["fields"])
                     value = "deleted" if fields is None else _short(fields)
                     writes.append(Written(_ms(version["at"]), ", ".join(version["by"]), document, value))
             except Refused as error:
                 notes.append(f"  The writes of {document} are unknown: {error.detail}")
+            except _StillFetching:
+                notes.append(f"  The writes of {document} are unknown: the node is still fetching their history")
         if len(documents) > SHOWN_MAX:
             notes.append(f"  {len(documents) - SHOWN_MAX} more documents are involved.")
         return writes
+
+    def _versions(self, document: str) -> list[Any]:
+        """After a partition, a node gets the documents first, and their history a moment later. Without this wait, the
+        story would lack the writes of the other side, and so also the partition."""
+        path = path_of(document).replace("docs", "history", 1)
+        while True:
+            history = self.client.request("GET", path, params={"limit": VERSIONS_MAX})
+            if history["coverage"]["complete_from"] is not None:
+                return list(history["items"])
+            if time.monotonic() >= self.deadline:
+                raise _StillFetching
+            time.sleep(POLL)
 
     def _counted(self, conflict: Mapping[str, Any], notes: list[str]) -> list[str]:
         """The documents that a rule with `over` counts. If its `where` is no simple join, it returns all candidates."""
@@ -151,8 +174,8 @@ def _headline(conflict: Mapping[str, Any]) -> str:
     return f"{conflict['document']}: {what} ({conflict['status']}){cause}{seen}"
 
 
-def _ms(time: str) -> int:
-    return round(datetime.fromisoformat(time).timestamp() * 1000)
+def _ms(text: str) -> int:
+    return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
 def _short(value: Any) -> str:
