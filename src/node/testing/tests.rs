@@ -6,8 +6,8 @@ use futures::FutureExt;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::Node;
 use crate::data::past::tests::put;
+use crate::{LinkFaults, Node};
 
 fn get(node: &Node, name: &str) -> Option<Value> {
     node.read(&name.parse().unwrap()).unwrap().document.map(|resolved| Value::Object(resolved.view.fields))
@@ -58,10 +58,10 @@ async fn a_conflict_is_told_with_its_writes_and_only_the_partition_that_separate
     assert_eq!(failure(&cluster).await, expected);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_rule_across_documents_is_checked_before_the_verdict() {
+/// Two nodes overbook a host during a partition, which has just ended.
+async fn overbooked() -> TestCluster {
     let cluster = TestCluster::start(2).await.unwrap();
-    let [a, b] = cluster.nodes() else { unreachable!() };
+    let (a, b) = (&cluster.nodes()[0], &cluster.nodes()[1]);
     let over = json!({ "collection": "apps", "where": "item.host == id", "sum": "cpus" });
     let schema = json!({ "rules": [{ "name": "room", "over": over, "check": "total <= doc.cpus" }] });
     a.schemas().set("hosts", &Schema::from_json(&schema.to_string()).unwrap()).await.unwrap();
@@ -72,7 +72,11 @@ async fn a_rule_across_documents_is_checked_before_the_verdict() {
     put_later(a, "apps/db", json!({ "cpus": 5, "host": "ash" })).await;
     put_later(b, "apps/web", json!({ "cpus": 5, "host": "ash" })).await;
     drop(cut);
-    let lines = failure(&cluster).await;
+    cluster
+}
+
+async fn assert_overbooking_is_told(cluster: &TestCluster) {
+    let lines = failure(cluster).await;
     assert!(lines[2].starts_with("hosts/ash: the rule `room` is broken (open)"), "{lines:?}");
     let expected = [
         "The last writes:",
@@ -83,6 +87,25 @@ async fn a_rule_across_documents_is_checked_before_the_verdict() {
         "T s to T s the network is cut: node-2 | node-1",
     ];
     assert_eq!(lines[3..], expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rule_across_documents_is_checked_before_the_verdict() {
+    assert_overbooking_is_told(&overbooked().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_story_has_all_writes_even_if_a_cut_has_lost_the_request_for_their_history() {
+    let cluster = overbooked().await;
+    let (a, b) = (&cluster.nodes()[0], &cluster.nodes()[1]);
+    // The delay keeps the request on its way until the second cut.
+    let delays = [(a.id(), Duration::from_millis(300))].into();
+    b.chaos().set_link_faults(LinkFaults { delays, ..LinkFaults::default() });
+    a.wait_for(&b.written_token(), Duration::from_secs(30)).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    drop(cluster.partition(&[&[b]]));
+    assert_overbooking_is_told(&cluster).await;
 }
 
 #[tokio::test]
