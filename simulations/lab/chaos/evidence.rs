@@ -75,6 +75,10 @@ impl Evidence {
                 writes.extend(history.items.iter().rev().flat_map(|version| written(&name, version, driver, began)));
             }
         }
+        // The documents were read at the end of the run. A later write may have replaced the value of the conflict.
+        if let Some(Conflict { document, field: Some(field), value: Some(value), .. }) = self.conflict {
+            self.documents.entry(document).or_default().insert(field, value);
+        }
         writes.sort_by_key(|write| write.at_us);
         Story::new(self.text, self.node, self.at_us, self.documents, &writes, outages)
     }

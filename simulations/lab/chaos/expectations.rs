@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use folkmoot_client::RequestOptions;
 use folkmoot_client::view::all_equal;
+use folkmoot_contract::{RecentChanges, Time};
 use folkmoot_core::clock::Millis;
 use folkmoot_sim::Scenario;
 use folkmoot_sim::fault::name_of;
@@ -12,6 +13,7 @@ use folkmoot_sim::scenario::{After, Expect, Expectation};
 use folkmoot_sim::voters;
 use futures::future::join_all;
 use reqwest::Method;
+use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -83,6 +85,23 @@ pub async fn become_equal(stage: &Stage) {
     }
 }
 
+/// Waits until the running nodes have the history since `began`, and names one that does not get it in time. After a
+/// fault, the history arrives later than the documents. A check that read it earlier would miss the other side's writes.
+pub async fn missing_history(stage: &Stage, began: Time) -> Option<String> {
+    let query = json!({ "from": began.to_string(), "limit": 1 });
+    soon(async || {
+        for node in stage.driver.running() {
+            // A check that needs the history reports a failed request itself.
+            let page = node.client.call::<RecentChanges>(Method::GET, "/v1/changes", &query).await;
+            if page.is_ok_and(|page| page.coverage.complete_from.is_none()) {
+                return Err(format!("{} is still fetching the history", node.name));
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
 /// Returns when each node has the writes that the running nodes have now.
 async fn catch_up(stage: &Stage) {
     let ask = async |node: usize, clock: Option<String>| loop {
@@ -120,7 +139,7 @@ pub struct End<'a> {
     /// The result of [`not_joined`] at the end of the faults.
     pub not_joined: &'a [String],
     /// The start of the run.
-    pub began: folkmoot_contract::Time,
+    pub began: Time,
     pub leases: &'a Leases,
     /// The time at which the command was told to stop. Its last lease then expires without being a test.
     pub stopped_us: u64,

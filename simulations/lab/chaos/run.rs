@@ -168,6 +168,11 @@ impl Run<'_> {
             Some(_) => self.stage.driver.settle(SETTLE_TIME).await.err().map(|error| error.to_string()),
             None => Some(format!("not all nodes are equal {} s after the last fault and write", limit.as_secs())),
         };
+        if wrong.is_none()
+            && let Some(cause) = expectations::missing_history(self.stage, self.began).await
+        {
+            self.say(&format!("the checks may miss some writes: {cause}"));
+        }
         let nodes = self.stage.driver.running().len();
         Ok((Verdict::new("all nodes become equal", nodes, Vec::from_iter(wrong)), equal_at))
     }

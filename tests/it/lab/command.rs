@@ -60,14 +60,30 @@ async fn a_worker_that_never_ends_passes_and_its_expectations_are_checked() {
 async fn a_conflict_and_a_missed_deadline_fail_with_their_story() {
     let scenario = r#"expect = [{ oracle = "no-conflicts" }, { oracle = "converged", within = "1ms", after = "heal" }]
         collections.seats.fields.holder = { type = "contested", resolver = "manual" }"#;
-    // The clock names the seat, so both sides write the same one even if they work at different speeds.
-    let script = r#"while sleep 0.2; do "$F" put seats/$(date +%s) "{\"holder\":\"$FOLKMOOT_NODE\"}"; done"#;
-    let (ended, report, junit) = chaos(&format!("{scenario}{SPLIT}"), &[], script).await;
+    // Any two writes can collide without a fault, and the story would rightly say so. Therefore one node of each side
+    // writes, and only when it has noticed the split.
+    let script = r#"until "$F" status --json | grep -q '"partitioned": *true'; do sleep 0.2; done
+        [ $FOLKMOOT_NODE = node-3 ] || "$F" put seats/a "{\"holder\":\"$FOLKMOOT_NODE\"}"; sleep 600"#;
+    let (ended, report, junit) = chaos(&format!("{scenario}{}", SPLIT.replace("4s", "12s")), &[], script).await;
     ended.failed(9);
     assert_failures(&report, &["conflict in the field `holder`", "1ms after the last fault"]);
-    for part in ["partition node-1 | node-2 node-3", "--seed 1 -- sh -c 'while sleep"] {
+    for part in ["What separated them:\n    partition node-1 | node-2 node-3", "--seed 1 -- sh -c 'until"] {
         assert!(junit.contains(part), "{part} is not in {junit}");
     }
+}
+
+#[tokio::test]
+#[ignore = "slow: runs a scenario in real time"]
+async fn the_story_of_a_conflict_shows_the_value_that_readers_saw_then() {
+    let scenario = r#"expect = [{ oracle = "no-conflicts" }]
+        collections.seats.fields.holder = { type = "contested", resolver = "manual" }"#;
+    let script = r#"until "$F" status --json | grep -q '"partitioned": *true'; do sleep 0.2; done
+        "$F" put seats/a "{\"holder\":\"$FOLKMOOT_NODE\"}"; [ $FOLKMOOT_NODE = node-1 ] || exit 0
+        until "$F" conflicts ls | grep -q seats/a; do sleep 0.2; done; sleep 5; "$F" rm seats/a"#;
+    let (_, report, _) = chaos(&format!("{scenario}{}", SPLIT.replace("4s", "12s")), &[], script).await;
+    assert_failures(&report, &["has a conflict in the field `holder`"]);
+    let holder = &report["story"]["documents"]["seats/a"]["holder"];
+    assert!(holder.as_str().is_some_and(|name| name.starts_with("node-")), "{report}");
 }
 
 // A broken rule is a conflict too. In one run with the test above, `no-conflicts` would name whichever came first.

@@ -138,6 +138,8 @@ async fn a_deletion_hides_concurrent_relations_and_two_types_are_a_conflict() {
     cluster.heal().await;
     cluster.agree().await;
     assert_eq!(succeeded(post(east, &[], read).await.ok()), json!({ "entities": [], "relations": [] }));
+    // The history arrives later than the documents.
+    cluster[0].http.shows("/v1/history/memory/entities/bob", |it| it["coverage"]["complete_from"].is_string()).await;
     let history = call(west, "read_history", json!({ "entity": "bob" })).await;
     assert_eq!(history["changes"][0]["written"]["observations"], json!(["late"]), "{history}");
     assert!(cluster[0].cli(&["history", "memory/entities/bob"]).await.stdout.contains("late"));
