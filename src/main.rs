@@ -3,6 +3,5 @@
 mod allocator;
 
 fn main() -> std::process::ExitCode {
-    allocator::configure();
     folkmoot_cli::main()
 }

@@ -16,7 +16,7 @@
 //! `docs/internals/performance.md`.
 
 #[path = "../../src/allocator.rs"]
-pub mod allocator;
+mod allocator;
 mod client;
 mod command;
 mod headline;

@@ -22,10 +22,6 @@ use crate::runtime::archive::{HistoryThread, Request};
 use crate::runtime::handle::Runtime;
 use crate::store::{DataDir, FlushStep, Log, LogDir, STEP_BYTES, Store, StoreError};
 
-/// While the store thread has no work, it returns free memory at this interval.
-const RELEASE_EVERY: Duration = Duration::from_secs(2);
-/// The same, while the whole process takes less than 1 % of a core.
-const IDLE_RELEASE_EVERY: Duration = Duration::from_secs(10);
 /// After a flush, a compaction may read this many times the size of that flush, even if the next one waits. So it ends
 /// before the store has grown by a quarter, however fast the clients write.
 const COMPACTION_FACTOR: u64 = 4;
@@ -163,7 +159,7 @@ impl DiskThreads {
         })?;
         let node = inner.clone();
         supervisor.spawn_thread("store", Ends::WithNode, move || {
-            let mut next = next_flush(&self.flushes);
+            let mut next = self.flushes.recv().ok();
             while let Some(job) = next {
                 let (ticket, mut flushed) = (job.ticket, None);
                 job.run(&node, |flush| {
@@ -177,7 +173,7 @@ impl DiskThreads {
                     (Some((store, _)), Some(flushed)) => tidy(&node, store, flushed, &self.flushes),
                     _ => None,
                 };
-                next = waiting.or_else(|| next_flush(&self.flushes));
+                next = waiting.or_else(|| self.flushes.recv().ok());
             }
             let _ = node.effects.history.requests.send(Request::Stop);
             let _ = (log_thread.join(), history_thread.join());
@@ -194,19 +190,6 @@ impl DiskThreads {
 struct Flushed {
     bytes: usize,
     state_bytes: usize,
-}
-
-fn next_flush(flushes: &mpsc::Receiver<Job<Flush>>) -> Option<Job<Flush>> {
-    let mut pause = RELEASE_EVERY;
-    loop {
-        let before = super::process::cpu_time();
-        match flushes.recv_timeout(pause) {
-            Err(mpsc::RecvTimeoutError::Timeout) => super::memory::release(),
-            job => return job.ok(),
-        }
-        let is_idle = super::process::cpu_time().saturating_sub(before) < pause / 100;
-        pause = if is_idle { IDLE_RELEASE_EVERY } else { RELEASE_EVERY };
-    }
 }
 
 fn run_flush(

@@ -1,7 +1,7 @@
 //! Decides when this process uses transparent huge pages.
 //!
-//! The allocator asks Linux for huge pages. They make a large heap faster, but they would double the memory of an idle
-//! node. So the process turns them off when it starts, and turns them on again when its heap has become large.
+//! Many hosts give huge pages to every process. They make a large heap faster, but they would double the memory of an
+//! idle node. So the process turns them off when it starts, and turns them on again when its heap has become large.
 
 use std::time::{Duration, Instant};
 

@@ -3,7 +3,6 @@
 //! The node turns the unused part of the budget into a limit for the size of its state. The replica then refuses local
 //! writes that would exceed this limit.
 
-use std::sync::OnceLock;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -16,20 +15,6 @@ use parking_lot::Mutex;
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// A catch-up may always buffer this much, so that a node with a tiny budget still replicates.
 const STAGED_BYTES_MIN: usize = 64 << 20;
-
-static RELEASE: OnceLock<fn()> = OnceLock::new();
-
-/// Sets the function that makes the allocator return its free memory to the system.
-pub fn release_with(release: fn()) {
-    let _ = RELEASE.set(release);
-}
-
-/// Returns free memory to the system. This can take a while after a large catch-up.
-pub(super) fn release() {
-    if let Some(release) = RELEASE.get() {
-        release();
-    }
-}
 
 /// The default budget if the host or the cgroup has this much memory. The last third is for the peaks of catch-ups and
 /// checkpoints, and for the writes of peers.

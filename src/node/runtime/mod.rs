@@ -15,7 +15,7 @@ pub mod front_thread;
 pub(crate) mod handle;
 pub mod huge_pages;
 pub(crate) mod log_budget;
-pub mod memory;
+pub(crate) mod memory;
 pub mod metrics;
 pub mod names;
 pub(crate) mod open;

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Http, stays, until};
+use crate::harness::{Cluster, Http, program, stays, until};
 
 /// A document of 64 KiB that does not compress.
 fn document(n: usize) -> Value {
@@ -20,6 +20,16 @@ fn document(n: usize) -> Value {
 pub async fn load(http: &Http, numbers: Range<usize>) {
     for n in numbers {
         http.put(&format!("large/{n:07}?durability=memory"), document(n)).await.ok();
+    }
+}
+
+/// The settings come from a variable of the build. If a new version of jemalloc ignored them, nothing else would fail.
+#[test]
+fn the_allocator_has_our_settings() {
+    let output = program().arg("version").env("_RJEM_MALLOC_CONF", "confirm_conf:true").output().unwrap();
+    let said = String::from_utf8(output.stderr).unwrap();
+    for setting in env!("JEMALLOC_SYS_WITH_MALLOC_CONF").split(',') {
+        assert!(said.contains(&format!("Set conf value: {setting}\n")), "{setting} is not in {said}");
     }
 }
 
