@@ -6,3 +6,12 @@ use tikv_jemallocator::Jemalloc;
 /// partly used pages for each thread, so a node's memory grew for hours. `.cargo/config.toml` has the settings.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
+
+/// Call this first in `main`.
+pub fn configure() {
+    // Each running task has a guard, which allocates almost nothing. It needs no thread that returns free memory.
+    if std::env::args_os().nth(1).is_some_and(|command| command == "guard") {
+        // This fails on systems where jemalloc has no such thread.
+        let _ = tikv_jemalloc_ctl::background_thread::write(false);
+    }
+}

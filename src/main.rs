@@ -3,5 +3,6 @@
 mod allocator;
 
 fn main() -> std::process::ExitCode {
+    allocator::configure();
     folkmoot_cli::main()
 }

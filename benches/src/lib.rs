@@ -16,7 +16,7 @@
 //! `docs/internals/performance.md`.
 
 #[path = "../../src/allocator.rs"]
-mod allocator;
+pub mod allocator;
 mod client;
 mod command;
 mod headline;
