@@ -244,7 +244,9 @@ impl Activity {
             // A full buffer means that the client has not read its last answer yet.
             return error.kind() != io::ErrorKind::WouldBlock;
         }
+        // The event does not come while the front is busy, nor if the `Guard` has already taken the error.
         tokio::time::timeout(REFUSAL_TIME_MAX, stream.transport.ready(Interest::ERROR)).await.is_ok()
+            || stream.has_failed()
     }
 
     /// Returns false if the connection was replaced. That state is final.

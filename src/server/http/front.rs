@@ -299,7 +299,7 @@ mod tests {
 
     use super::super::permits::{AnswerBudget, RequestLimits};
     use super::*;
-    use crate::test_server::Server;
+    use crate::test_server::{FOREIGN_CLOCK, Server};
 
     const CONNECTIONS: usize = 32;
     const WATCH: &str = "GET /v1/watch HTTP/1.1\r\nhost: HOST\r\n\r\n";
@@ -436,6 +436,42 @@ mod tests {
             task["state"] == "pending" && task["attempt"] == 0
         })
         .await;
+    }
+
+    #[tokio::test]
+    async fn a_task_is_given_back_if_its_worker_disconnects_during_the_claim() {
+        let server = Server::start().await;
+        let leave = async |id: &str, path: &str| {
+            // This claim takes seconds, because it waits for writes that never come.
+            let task = json!({ "queue": id, "pushed_clock": FOREIGN_CLOCK });
+            assert_eq!(server.json("PUT", &format!("/v1/docs/tasks/{id}"), task).await.status, 200);
+            let task = async || server.get(&format!("/v1/tasks/{id}")).await.value();
+            let body = json!({ "worker": "bob", "lease_ms": 60_000 }).to_string();
+            let head = format!("POST {path} HTTP/1.1\r\nhost: HOST\r\ncontent-length: {}\r\n\r\n", body.len());
+            let bob = server.begin(&(head + &body)).await;
+            until("claim", async || task().await["state"] == "claimed").await;
+            drop(bob);
+            until("pending task", async || task().await["state"] == "pending").await;
+            assert_eq!(task().await["attempt"], 0);
+        };
+        tokio::join!(leave("a", "/v1/queues/a/claim"), leave("b", "/v1/tasks/b/claim"));
+    }
+
+    #[tokio::test]
+    async fn a_worker_that_disconnects_stops_waiting_for_a_task() {
+        let server = Server::within(RequestLimits::of(CONNECTIONS)).await;
+        let claim = |wait_ms: u64| json!({ "worker": "bob", "lease_ms": 60_000, "wait_ms": wait_ms });
+        let is_full = async || server.json("POST", "/v1/queues/q/claim", claim(1)).await.status == 503;
+        let body = claim(30_000).to_string();
+        let head = format!("POST /v1/queues/q/claim HTTP/1.1\r\nhost: HOST\r\ncontent-length: {}\r\n\r\n", body.len());
+        let mut workers = Vec::new();
+        until("refusal", async || {
+            workers.push(server.begin(&(head.clone() + &body)).await);
+            is_full().await
+        })
+        .await;
+        drop(workers);
+        until("free permit", async || !is_full().await).await;
     }
 
     #[tokio::test]

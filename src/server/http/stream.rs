@@ -178,8 +178,9 @@ impl Stream {
         matches!(self.transport.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed())
     }
 
+    /// A socket reports its error only once. But after a reset it also has no peer, which every caller can see.
     pub fn has_failed(&self) -> bool {
-        !matches!(either!(&self.transport, socket => socket.take_error()), Ok(None))
+        either!(&self.transport, socket => !matches!(socket.take_error(), Ok(None)) || socket.peer_addr().is_err())
     }
 }
 
@@ -245,6 +246,22 @@ impl Write for &Transport {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_reset_connection_stays_failed() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (socket, peer) = listener.accept().await.unwrap();
+        let stream = Stream::tcp(socket, peer);
+        drop(client);
+        stream.transport.ready(Interest::READABLE).await.unwrap();
+        stream.transport.ready(Interest::WRITABLE).await.unwrap();
+        assert!(!stream.has_failed(), "the client may only have ended its sending side");
+
+        stream.try_write(b"probe").unwrap();
+        stream.transport.ready(Interest::ERROR).await.unwrap();
+        assert_eq!([stream.has_failed(), stream.has_failed()], [true, true]);
+    }
 
     #[test]
     fn a_connection_is_loopback_only_if_both_ends_are() {

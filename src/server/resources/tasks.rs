@@ -9,6 +9,7 @@ use folkmoot_contract::{
     TaskRenewed, TaskResult, Tasks,
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
+use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::LockError;
 use folkmoot_fleet::tasks::queue_index::QueueActivity;
 use folkmoot_fleet::tasks::working::address;
@@ -18,6 +19,8 @@ use folkmoot_fleet::tasks::{
 use folkmoot_fleet::workers::automatic::Contact;
 use folkmoot_fleet::{tasks, workers};
 use folkmoot_node::{Claim, DecideError, Grant, Receipt, note_worker};
+use futures::FutureExt;
+use tokio::sync::oneshot;
 
 use super::locks::left_ms;
 use super::waits::{WAIT, withdrawn};
@@ -240,10 +243,19 @@ async fn admit_prerequisites(req: &ApiRequest, after: &[String]) -> HandlerResul
 async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaimRequest) -> HandlerResult<TaskClaim> {
     req.wait_for_others().await?;
     admit_prerequisites(&req, &req.node.tasks().get(req.name())?.after).await?;
-    let claim = req.node.tasks().claim(req.name(), &worker, Duration::from_millis(lease_ms)).await?;
-    undo_if_left(&req, &claim).await?;
-    note_contact(&req, &worker, None);
-    Ok(claimed(claim))
+    to_end(async move {
+        let claim = req.node.tasks().claim(req.name(), &worker, Duration::from_millis(lease_ms)).await?;
+        undo_if_left(&req, &claim).await?;
+        note_contact(&req, &worker, None);
+        Ok(claimed(claim))
+    })
+    .await
+}
+
+/// Runs a claim to its end, even if its client disconnects. The voters may decide it anyway, and then somebody has to
+/// give the task back. The claim must own its request, whose permit limits how many run at once.
+async fn to_end<T: Send + 'static>(claim: impl Future<Output = HandlerResult<T>> + Send + 'static) -> HandlerResult<T> {
+    tokio::spawn(claim).await.map_err(|_| Problem::new(Kind::Internal, "the claim failed: see this node's log"))?
 }
 
 pub(super) fn note_contact(req: &ApiRequest, worker: &str, host: Option<&str>) {
@@ -370,15 +382,22 @@ fn pushed(req: &ApiRequest, id: String, receipt: Receipt) -> Raw {
     req.written_with(receipt, |receipt| TaskPushed { id, clock: receipt.clock })
 }
 
-async fn claim_next(
+async fn claim_next(req: ApiRequest, request: QueueClaimRequest) -> HandlerResult<QueueClaim> {
+    // A disconnect drops this future with the sender, which ends the wait for a task.
+    let (_connected, disconnected) = oneshot::channel::<()>();
+    let stop = either(withdrawn(&req), disconnected).map(drop);
+    to_end(claim_next_unless(req, request, stop)).await
+}
+
+async fn claim_next_unless(
     req: ApiRequest,
     QueueClaimRequest { worker, lease_ms, wait_ms, host }: QueueClaimRequest,
+    stop: impl Future<Output = ()> + Send,
 ) -> HandlerResult<QueueClaim> {
-    let withdrawn = withdrawn(&req);
     let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
     host.iter().chain([&worker]).try_for_each(|name| check_worker(name))?;
     let queue = req.node.queue(req.name());
-    let mut claiming = std::pin::pin!(queue.claim_unless(&worker, lease, wait, withdrawn));
+    let mut claiming = std::pin::pin!(queue.claim_unless(&worker, lease, wait, stop));
     let claim = loop {
         note_contact(&req, &worker, host.as_deref());
         if let Ok(claim) = tokio::time::timeout(CONTACT_EVERY, &mut claiming).await {
