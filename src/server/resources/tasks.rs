@@ -9,7 +9,7 @@ use folkmoot_contract::{
     TaskRenewed, TaskResult, Tasks,
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
-use folkmoot_fleet::host::either;
+use folkmoot_fleet::host::{Host, either};
 use folkmoot_fleet::leases::LockError;
 use folkmoot_fleet::tasks::queue_index::QueueActivity;
 use folkmoot_fleet::tasks::working::address;
@@ -243,19 +243,16 @@ async fn admit_prerequisites(req: &ApiRequest, after: &[String]) -> HandlerResul
 async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaimRequest) -> HandlerResult<TaskClaim> {
     req.wait_for_others().await?;
     admit_prerequisites(&req, &req.node.tasks().get(req.name())?.after).await?;
-    to_end(async move {
+    // The voters may decide the claim after its client has disconnected, and then somebody has to give the task back.
+    // The claim owns the request, whose permit limits how many run at once.
+    let host = req.node.data().clone();
+    host.to_end(async move {
         let claim = req.node.tasks().claim(req.name(), &worker, Duration::from_millis(lease_ms)).await?;
         undo_if_left(&req, &claim).await?;
         note_contact(&req, &worker, None);
         Ok(claimed(claim))
     })
     .await
-}
-
-/// Runs a claim to its end, even if its client disconnects. The voters may decide it anyway, and then somebody has to
-/// give the task back. The claim must own its request, whose permit limits how many run at once.
-async fn to_end<T: Send + 'static>(claim: impl Future<Output = HandlerResult<T>> + Send + 'static) -> HandlerResult<T> {
-    tokio::spawn(claim).await.map_err(|_| Problem::new(Kind::Internal, "the claim failed: see this node's log"))?
 }
 
 pub(super) fn note_contact(req: &ApiRequest, worker: &str, host: Option<&str>) {
@@ -383,10 +380,11 @@ fn pushed(req: &ApiRequest, id: String, receipt: Receipt) -> Raw {
 }
 
 async fn claim_next(req: ApiRequest, request: QueueClaimRequest) -> HandlerResult<QueueClaim> {
-    // A disconnect drops this future with the sender, which ends the wait for a task.
+    // As in `claim`, a decision outlives its client. But a disconnect drops the sender, which ends the wait for a task.
     let (_connected, disconnected) = oneshot::channel::<()>();
     let stop = either(withdrawn(&req), disconnected).map(drop);
-    to_end(claim_next_unless(req, request, stop)).await
+    let host = req.node.data().clone();
+    host.to_end(claim_next_unless(req, request, stop)).await
 }
 
 async fn claim_next_unless(
