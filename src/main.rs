@@ -1,8 +1,6 @@
 //! The `folkmoot` command.
 
-mod allocator;
-
 fn main() -> std::process::ExitCode {
-    allocator::configure();
+    folkmoot_allocator::configure();
     folkmoot_cli::main()
 }

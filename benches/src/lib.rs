@@ -15,8 +15,6 @@
 //! Nothing here times the hot paths of the core, because CI counts their instructions: see
 //! `docs/internals/performance.md`.
 
-#[path = "../../src/allocator.rs"]
-pub mod allocator;
 mod client;
 mod command;
 mod headline;

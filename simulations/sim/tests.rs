@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::{fs, thread};
 
+use folkmoot_allocator as _;
 use folkmoot_core::clock::Millis;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::{Edit, Write};

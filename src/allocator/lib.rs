@@ -1,4 +1,7 @@
-//! The allocator of the program. The benchmarks include this file, so that they measure with the same one.
+//! The allocator of the program, of the benchmarks, and of the tests that search for long. To use it, name the crate.
+//!
+//! It is a crate of its own, so that every profile can optimize it. Without optimization, the calls into jemalloc took a
+//! quarter of the time of a node that checks rules.
 
 use tikv_jemallocator::Jemalloc;
 
