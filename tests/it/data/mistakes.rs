@@ -136,7 +136,7 @@ async fn an_alert_names_the_document_that_has_cut_the_history_short() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_keeps_working_with_the_worst_valid_value_of_each_definition() {
-    // The worst schema stops a node for 0.3 s. With a tenth of a core, its peer would rightly count it as down.
+    // The worst schema stops a node for 0.15 s. With a tenth of a core, its peer would rightly count it as down.
     let _room = Cluster::start_alone(0).await;
     let documents = std::env::var("FOLKMOOT_DOCUMENTS").unwrap_or_else(|_| "5000".to_owned());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/mistakes.py");
