@@ -23,8 +23,9 @@ use super::world::HookChoice;
 
 /// The minimum time limit for agreement when nodes miss live batches. It overrides a shorter `within` in the scenario.
 const MISSED_WITHIN_MS: u64 = 5_000;
-/// The number of seeds that CI runs for each scenario.
-const SEEDS: u64 = 10;
+/// CI runs ten seeds of each scenario: this many as they are, and then `RARE_SEEDS` with rare paths taken often.
+const SEEDS: u64 = 6;
+const RARE_SEEDS: u64 = 4;
 /// The maximum number of seeds. The test runs more than `SEEDS` seeds only while some probe has not been reached.
 const SEEDS_MAX: u64 = 60;
 
@@ -134,8 +135,11 @@ fn every_scenario_passes_and_every_probe_is_hit() {
         "further seeds must reach: {:?}",
         Vec::from_iter(probes.lock().unwrap().missed().into_iter().map(Probe::name))
     );
-    // Any change to the engine changes what happens in a run. So a rare event may move to a later seed.
-    for_each(&Vec::from_iter((SEEDS + 1..=SEEDS_MAX).flat_map(with_seed)), |further| {
+    // Any change to the engine changes what happens in a run. So a rare event may move to a later seed. The rarest,
+    // `RepeatAfterRestart`, has a scenario of its own. Trying that one first saves whole rounds of the others.
+    let later = SEEDS + 1..=SEEDS_MAX;
+    let likely = later.clone().map(|seed| ("repeats-count-once".to_owned(), seed));
+    for_each(&Vec::from_iter(likely.chain(later.flat_map(with_seed))), |further| {
         let is_needed = !probes.lock().unwrap().missed().is_empty();
         if is_needed {
             count(further);
@@ -155,7 +159,7 @@ fn rare_paths_taken_often_change_nothing() {
         expect.within = expect.within.map(|within| Millis(within.0.max(MISSED_WITHIN_MS)));
     }
     for_each(&scenarios, |scenario| {
-        for seed in 1..=4 {
+        for seed in SEEDS + 1..=SEEDS + RARE_SEEDS {
             let hooks = HookChoice { mutant: None, rare: 16 };
             let outcome = run(scenario, seed, RunOptions { hooks, ..RunOptions::default() });
             assert_eq!(outcome.finding, None, "{} seed {seed}: {:?}", scenario.name, outcome.plan.drawn);

@@ -8,6 +8,7 @@
 //! the same effect.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use folkmoot_core::engine::paxos::{Acceptor, Answer, Ballot, Promise, Proposal, Question, Step, Voters};
 use stateright::{Checker, Model, Property};
@@ -47,7 +48,8 @@ struct State {
     questions: BTreeSet<Asked>,
 }
 
-type Asked = (Ballot, bool, Vec<u8>);
+/// Each step lists every question for every voter, so the copies share the value.
+type Asked = (Ballot, bool, Arc<[u8]>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Host {
@@ -72,18 +74,34 @@ enum Action {
     Crash(u8),
 }
 
+impl Action {
+    /// True for an old question that changes no voter, and whose answer nobody awaits. Most actions of a long run are
+    /// such, and this check costs far less than a copy of the state.
+    fn changes_nothing(&self, state: &State) -> bool {
+        let Self::Ask { host, asked, heard } = self else { return false };
+        let mut proposals = state.proposers.iter().flat_map(|proposer| &proposer.proposal);
+        if *heard && proposals.any(|proposal| proposal.ballot() == asked.0) {
+            return false;
+        }
+        let before = &state.hosts[usize::from(*host)].now;
+        let mut after = before.clone();
+        after.answer(1, "r", &question(asked));
+        after == *before
+    }
+}
+
 fn question(asked: &Asked) -> Question {
     let (ballot, accepts, value) = asked.clone();
     match accepts {
         false => Question::Prepare { ballot },
-        true => Question::Accept { ballot, value, promise: ballot.next() },
+        true => Question::Accept { ballot, value: value.to_vec(), promise: ballot.next() },
     }
 }
 
 fn asked(question: &Question) -> Asked {
     match question {
-        Question::Prepare { ballot } => (*ballot, false, Vec::new()),
-        Question::Accept { ballot, value, .. } => (*ballot, true, value.clone()),
+        Question::Prepare { ballot } => (*ballot, false, Arc::default()),
+        Question::Accept { ballot, value, .. } => (*ballot, true, value[..].into()),
     }
 }
 
@@ -179,6 +197,9 @@ impl Model for Consensus {
     }
 
     fn next_state(&self, before: &State, action: Action) -> Option<State> {
+        if action.changes_nothing(before) {
+            return None;
+        }
         let mut state = before.clone();
         match action {
             Action::Begin(n) => {
@@ -255,11 +276,9 @@ fn random_runs_find_the_bug_if_a_minority_of_five_voters_decides() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn answering_before_the_disk_write_allows_two_histories() {
-    let checker = Consensus { syncs: false, ..Consensus::correct(3, 2) }.checker().threads(2).spawn_bfs().join();
-    let discovery = checker.assert_any_discovery("one history");
-    println!("{} states; {discovery:?}", checker.unique_state_count());
+    let model = Consensus { syncs: false, ..Consensus::correct(3, 2) };
+    assert!((0..runs()).any(|seed| !walk(&model, seed, STEPS).0));
 }
 
 #[test]
