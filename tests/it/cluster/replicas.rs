@@ -1,9 +1,8 @@
 //! Fenced replicas. Their later writes are quarantined until they are released or discarded.
 
-use std::fs;
-
 use serde_json::{Value, json};
 
+use crate::harness::files::set_aside;
 use crate::harness::{Cluster, LIMIT, Node, eventually, until};
 
 const FENCED: usize = 2;
@@ -115,9 +114,8 @@ async fn discarded_writes_are_gone_and_their_node_rebuilds_its_store() {
         assert_eq!(count(node).await, 1, "the increments after the fence are gone");
     }
     cluster[FENCED].http.shows("/v1/voters", |seen| seen["is_voter"] == true && seen["changing"] == false).await;
-    let aside = fs::read_dir(&cluster[FENCED].launch.data_dir).unwrap();
-    let aside = aside.filter_map(|entry| entry.unwrap().file_name().into_string().ok()).collect::<Vec<_>>();
-    assert!(aside.iter().any(|name| name.contains("damaged")), "{aside:?}");
+    let aside = set_aside(&cluster[FENCED].launch.data_dir);
+    assert_eq!(aside.len(), 1, "{aside:?}");
     cluster[FENCED].http.incr("fleet/totals", "n", 1).await.ok();
     cluster.agree().await;
     // The node moves its store aside only once. It continues with the new store, even if it starts without `--join`.
@@ -126,6 +124,5 @@ async fn discarded_writes_are_gone_and_their_node_rebuilds_its_store() {
     cluster.restart(FENCED).await;
     cluster.agree().await;
     assert_eq!(count(&cluster[0]).await, 2);
-    let entries = fs::read_dir(&cluster[FENCED].launch.data_dir).unwrap().count();
-    assert_eq!(entries, aside.len(), "nothing more was set aside");
+    assert_eq!(set_aside(&cluster[FENCED].launch.data_dir), aside);
 }
