@@ -1,7 +1,7 @@
-//! The allocator of the program, of the benchmarks, and of the tests that search for long. To use it, name the crate.
+//! The allocator of the program, the benchmarks and the long searches. `use folkmoot_allocator as _;` installs it.
 //!
-//! It is a crate of its own, so that every profile can optimize it. Without optimization, the calls into jemalloc took a
-//! quarter of the time of a node that checks rules.
+//! It is a crate of its own, so that every profile can optimize it. Without optimization, the calls into jemalloc took
+//! a quarter of the time of a node that checks rules.
 
 use tikv_jemallocator::Jemalloc;
 
