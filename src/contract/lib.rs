@@ -18,6 +18,7 @@ mod cluster;
 mod conflicts;
 mod documents;
 mod durability;
+pub mod etag;
 mod find;
 mod health;
 mod history;

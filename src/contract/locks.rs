@@ -6,6 +6,9 @@ use folkmoot_base::lease::LeaseState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// The advice in the problem of a lock that somebody else holds.
+pub const HELD_ADVICE: &str = "to wait for it, use `--wait` (`wait_ms`). To tell holders apart, use `--holder`";
+
 /// Asks for a lock.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

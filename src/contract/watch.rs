@@ -9,6 +9,10 @@ use super::{Coverage, Document, Time};
 /// Python's library `websockets` accepts only 4,096 fragments.
 pub const EVENT_BYTES_MAX: usize = 16 << 20;
 
+/// The advice in the problem of a watch that has lost changes.
+pub const RESYNC: &str = "to resync without missing a change, first open a watch without `since` and \
+                          `Last-Event-ID`, then list the collections, then apply the changes from the watch";
+
 /// The message for an event over [`EVENT_BYTES_MAX`].
 pub fn event_too_large(document: &str) -> String {
     format!(

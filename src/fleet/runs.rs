@@ -4,6 +4,7 @@
 //! back only if nobody has changed it meanwhile. A process starts the job only after the voters have accepted its
 //! [`Run`]. So a period starts at most once, whatever happens to leases and clocks.
 
+use folkmoot_core::document::Address;
 use serde::{Deserialize, Serialize};
 
 use super::name::shortened;
@@ -16,6 +17,12 @@ pub const FIELD: &str = "runs";
 pub const RUNS_MAX: usize = 128;
 /// The maximum length of a period, and of the holder's name in a run, in bytes.
 pub const TEXT_MAX: usize = 64;
+
+/// The document that belongs to a lock. The lock `things/1` guards the quorum fields of the document `things/1`, so
+/// whoever takes it needs access to that document. Any other lock has its document in [`COLLECTION`].
+pub fn document_of_lock(name: &str) -> String {
+    if Address::parse(name).is_ok() { name.to_owned() } else { format!("{COLLECTION}/{name}") }
+}
 
 /// The recent runs of a job that runs once per period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

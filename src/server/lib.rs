@@ -10,7 +10,7 @@
 //! `budget` limits what all clients together can use.
 //!
 //! A connection is a `stream`: TCP with or without `tls`, or a `unix` socket. A request can turn it into a
-//! WebSocket (`socket/`). [`mcp`] offers the operations as tools for AI agents. `dns/` and `consul/` serve the
+//! WebSocket (`socket/`). `mcp` offers the operations as tools for AI agents. `dns/` and `consul/` serve the
 //! instances of services, each on a port of its own.
 
 #![warn(missing_docs)]
@@ -19,7 +19,7 @@ mod consul;
 mod dashboard;
 mod dns;
 mod http;
-pub mod mcp;
+mod mcp;
 mod resources;
 mod socket;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use folkmoot_mcp::{Call, MEMORY_DEFAULT, Server};
 use folkmoot_node::SessionToken;
-use folkmoot_server::mcp::{Call, MEMORY_DEFAULT, Server};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use folkmoot_client::{Answer, Body, Client, Method, RequestOptions, Watch, WatchError, WatchOptions};
+use folkmoot_mcp::{Events, Failure, Gateway, Reply, Request, WatchStep};
 use folkmoot_node::SessionToken;
-use folkmoot_server::mcp::{Events, Failure, Gateway, Reply, Request, WatchStep};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;

@@ -1,4 +1,4 @@
-//! `folkmoot mcp`: serves the tools of [`folkmoot_server::mcp`] over stdio.
+//! `folkmoot mcp`: serves the tools of [`folkmoot_mcp`] over stdio.
 //!
 //! `command` has the arguments, and `stdio` reads the client's messages. `gateway` sends the requests of the tools to a
 //! node, and `launch` starts that node if none runs. `privacy` keeps the users of one host apart. `transfer` handles

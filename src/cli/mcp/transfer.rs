@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use folkmoot_core::document::json;
-use folkmoot_server::mcp::{Call, Entity, Failure, Graph, ITEMS_MAX, Relation};
+use folkmoot_mcp::{Call, Entity, Failure, Graph, ITEMS_MAX, Relation};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, many};
 use serde::{Deserialize, Serialize};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::url::decoded;
 use folkmoot_fleet::name::shortened;
 
 use super::refusal::Refusal;
-use crate::http::query::decoded;
 
 /// A cluster is one datacenter, with Consul's default name.
 pub(crate) const DATACENTER: &str = "dc1";

@@ -1,6 +1,7 @@
 //! Entity tags and conditional requests (RFC 9110, sections 8.8.3 and 13.1).
 
 use axum::http::{HeaderMap, HeaderName, header};
+use folkmoot_contract::etag::version;
 use folkmoot_node::IfMatch;
 
 use super::problem::{Kind, Problem};
@@ -60,14 +61,6 @@ pub(crate) fn of_batch(text: &str) -> IfMatch {
         "*" => IfMatch::Any,
         text => IfMatch::Tags(vec![version(text).to_owned()]),
     }
-}
-
-/// Removes the quotes of a tag, and the marks of a proxy that has compressed the answer: nginx puts `W/` before the
-/// tag, and Apache and Caddy append the encoding. RFC 9110 lets no weak tag pass `If-Match`. But the node issues no
-/// weak tags, so such a tag still names exactly one version.
-pub(crate) fn version(tag: &str) -> &str {
-    let tag = tag.strip_prefix("W/").unwrap_or(tag).trim_matches('"');
-    ["-gzip", "-br", "-zstd"].into_iter().find_map(|encoding| tag.strip_suffix(encoding)).unwrap_or(tag)
 }
 
 /// Adds the tags of a header to `tags`.

@@ -6,14 +6,12 @@ use folkmoot_contract::{Role, Scope};
 use folkmoot_core::document::Address;
 use folkmoot_core::history::archive::Selection;
 use folkmoot_fleet::cache;
+use folkmoot_fleet::runs::document_of_lock;
 use folkmoot_node::DataSources;
 use folkmoot_node::runtime::names::is_system;
 
 use super::caller::{Caller, needs_token, no_token};
 use super::problem::{Kind, Problem};
-
-/// Tokens name a lock as `locks/NAME`, unless the lock has the name of a document. This name also covers its runs.
-const LOCKS: &str = folkmoot_fleet::runs::COLLECTION;
 
 /// The condition for calling an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,11 +83,6 @@ impl Permission {
             Subject::Lock => caller.check_document(&document_of_lock(name(0))),
         }
     }
-}
-
-/// The lock `things/1` guards the quorum fields of the document `things/1`. So it needs access to that document.
-pub(crate) fn document_of_lock(name: &str) -> String {
-    if Address::parse(name).is_ok() { name.to_owned() } else { format!("{LOCKS}/{name}") }
 }
 
 /// These methods check only the documents. [`Permission::check`] has checked the role.

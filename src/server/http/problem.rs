@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 pub use folkmoot_contract::ProblemKind as Kind;
-use folkmoot_contract::{ParseError, redact};
+use folkmoot_contract::{ParseError, RESYNC, redact};
 use folkmoot_core::document::{AddressError, PlanError};
 use folkmoot_core::engine::schemas::{ADVISOR, POLICIES};
 use folkmoot_fleet::write::{Broken, DefinitionError};
@@ -165,9 +165,6 @@ impl From<Behind> for Problem {
         Self::new(Kind::Behind, format!("{}; {advice}", behind.reason))
     }
 }
-
-pub(crate) const RESYNC: &str = "to resync without missing a change, first open a watch without `since` and \
-                                 `Last-Event-ID`, then list the collections, then apply the changes from the watch";
 
 impl From<WatchError> for Problem {
     fn from(error: WatchError) -> Self {

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use folkmoot_contract::Durability;
+use folkmoot_contract::url::decoded;
 use folkmoot_core::engine::paxos::lock::NAME_MAX;
-use percent_encoding::percent_decode_str;
 
 use super::problem::{Kind, Problem};
 
@@ -152,20 +152,6 @@ fn undecodable(name: &str) -> Problem {
     Problem::new(Kind::BadParameter, format!("`{shown}` has percent-escapes that are not UTF-8: encode it as UTF-8"))
 }
 
-/// Decodes percent-encoded text. Returns `None` if an escape is invalid or the bytes are not UTF-8.
-pub(crate) fn decoded(text: &str, plus_is_space: bool) -> Option<String> {
-    if !text.bytes().any(|byte| matches!(byte, b'%' | b'+')) {
-        return Some(text.to_owned());
-    }
-    // The library keeps an invalid escape as it is.
-    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    if !text.split('%').skip(1).all(is_escape) {
-        return None;
-    }
-    let text = if plus_is_space { &text.replace('+', " ") } else { text };
-    percent_decode_str(text).decode_utf8().ok().map(String::from)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -175,15 +161,6 @@ mod tests {
     fn parse(query: &str) -> Result<Params, String> {
         Params::parse(Some(query), &[&LIMIT, &PREFIX])
             .map_err(|problem| String::from_utf8_lossy(format!("{problem:?}").as_bytes()).into_owned())
-    }
-
-    #[test]
-    fn only_complete_escapes_of_utf8_are_decoded() {
-        assert_eq!(decoded("%c3%BC+%2B%2541", true).unwrap(), "ü +%41");
-        assert_eq!(decoded("a+b", false).unwrap(), "a+b");
-        for text in ["%", "%4", "%4g", "%%41", "%+1", "%ü", "%ff"] {
-            assert_eq!(decoded(text, true), None, "{text}");
-        }
     }
 
     #[test]

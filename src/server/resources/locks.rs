@@ -2,23 +2,24 @@
 
 use std::time::{Duration, Instant};
 
-use folkmoot_contract::{FencingToken, LockGrant, LockReleased, LockRequest, Locks, Role, Voters, VotersVersion};
+use folkmoot_contract::{
+    FencingToken, HELD_ADVICE, LockGrant, LockReleased, LockRequest, Locks, Role, Voters, VotersVersion,
+};
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::engine::paxos::QuorumError;
 use folkmoot_core::engine::paxos::lock::{NAME_MAX, RequestId};
+use folkmoot_fleet::runs::document_of_lock;
 use folkmoot_node::cluster::lock::{acquire_for_client, release_unseen};
 use folkmoot_node::{Grant, LockError};
 
 use super::waits::{WAIT, withdrawn};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
-use crate::http::permission::{Subject, document_of_lock};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
 
 static SEARCH: Parameter = Parameter::text("search", NAME_MAX, "Only locks whose names contain this text.");
 static PLAIN: Parameter = Parameter::flag("plain", "Leave out the locks of tasks, VMs and other built-in documents.");
-
-pub(crate) const HELD_ADVICE: &str = "to wait for it, use `--wait` (`wait_ms`). To tell holders apart, use `--holder`";
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/locks/{*id}", "acquireLock", acquire)

@@ -11,7 +11,7 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::response::Response;
 use folkmoot_contract::base::pattern::NamePattern;
-use folkmoot_contract::{DocumentDeleted, DocumentLeft, DocumentPut, Event, Replay, Role, Synced, Time};
+use folkmoot_contract::{DocumentDeleted, DocumentLeft, DocumentPut, Event, RESYNC, Replay, Role, Synced, Time};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, collection_of};
 use folkmoot_core::query::{FILTER_BYTES_MAX, Filter};
@@ -31,7 +31,7 @@ use super::history::{OF_THE_PAST, TIME_BYTES_MAX, moment};
 use crate::http::caller::Caller;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permits::{AnswerBudget, Share};
-use crate::http::problem::{Kind, Problem, RESYNC, bad_position};
+use crate::http::problem::{Kind, Problem, bad_position};
 use crate::http::query::Parameter;
 use crate::http::{openapi, permission, wire};
 

@@ -6,6 +6,7 @@
 use std::time::Instant;
 
 use axum::http::{HeaderMap, HeaderValue, header};
+use folkmoot_contract::url::decoded;
 use folkmoot_contract::{Role, SHARED_BYTES_MAX, SHARED_WRITES_MAX, SharedHead, SharedResult, SharedResults};
 use folkmoot_core::document::Address;
 use folkmoot_node::data::idempotency::Replay;
@@ -20,7 +21,7 @@ use crate::http::operation::{ApiRequest, HandlerResult, Operations, ParsedReques
 use crate::http::permission::Subject;
 use crate::http::permits::{BATCH_ROUTE, DOCUMENT_ROUTE};
 use crate::http::problem::{APPLIED, Kind, Problem};
-use crate::http::query::{Parameter, Params, decoded};
+use crate::http::query::{Parameter, Params};
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/writes", "shareWrites", write)

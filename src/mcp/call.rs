@@ -3,7 +3,6 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use axum::http::Method;
 use folkmoot_contract::Event;
 use folkmoot_contract::url::{encode, query};
 use folkmoot_core::document::Address;
@@ -11,12 +10,13 @@ use folkmoot_core::document::address::AddressError;
 use folkmoot_node::SessionToken;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use http::Method;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::leases::Leases;
+use crate::leases::Leases;
 
 /// Sends requests to the HTTP API, with the permissions of the MCP client.
 pub trait Gateway: Debug + Send + Sync {
@@ -102,17 +102,17 @@ impl From<AddressError> for Failure {
 pub struct Call {
     gateway: Arc<dyn Gateway>,
     /// The collection of the knowledge graph.
-    pub(super) memory: String,
+    pub(crate) memory: String,
     /// The clock that the MCP client sent.
     clock: SessionToken,
     state: Arc<Mutex<CallState>>,
     /// The leases of the agent, if it has a connection.
-    pub(super) leases: Option<Leases>,
+    pub(crate) leases: Option<Leases>,
 }
 
 /// The clock of all answers so far, and the first warning.
 #[derive(Debug, Clone, Default)]
-pub(super) struct CallState {
+pub(crate) struct CallState {
     pub clock: SessionToken,
     pub warning: Option<String>,
 }
@@ -125,7 +125,7 @@ impl Call {
     }
 
     /// Another call of the same client, for work in the background.
-    pub(super) fn apart(&self) -> Self {
+    pub(crate) fn apart(&self) -> Self {
         Self::new(self.gateway.clone(), &self.memory, SessionToken::default())
     }
 
@@ -134,24 +134,24 @@ impl Call {
         self.state().warning
     }
 
-    pub(super) fn state(&self) -> CallState {
+    pub(crate) fn state(&self) -> CallState {
         self.state.lock().clone()
     }
 
-    pub(super) fn warn(&self, warning: String) {
+    pub(crate) fn warn(&self, warning: String) {
         self.state.lock().warning.get_or_insert(warning);
     }
 
     /// `parameters` become the query. Null values are left out.
-    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str, parameters: Value) -> Result<T, Failure> {
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str, parameters: Value) -> Result<T, Failure> {
         self.exchange(Method::GET, format!("{path}{}", query(&parameters)), None).await?.parse()
     }
 
-    pub(super) async fn post<T: DeserializeOwned>(&self, path: &str, body: impl Serialize) -> Result<T, Failure> {
+    pub(crate) async fn post<T: DeserializeOwned>(&self, path: &str, body: impl Serialize) -> Result<T, Failure> {
         self.send(Method::POST, path, json!(body)).await
     }
 
-    pub(super) async fn send<T: DeserializeOwned>(
+    pub(crate) async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -160,20 +160,20 @@ impl Call {
         self.exchange(method, path.to_owned(), Some(body)).await?.parse()
     }
 
-    pub(super) async fn exchange(&self, method: Method, path: String, body: Option<Value>) -> Result<Reply, Failure> {
+    pub(crate) async fn exchange(&self, method: Method, path: String, body: Option<Value>) -> Result<Reply, Failure> {
         let reply = self.gateway.send(Request { method, path, body, clock: self.clock.clone() }).await?;
         self.state.lock().clock.merge(&reply.clock);
         reply.warning.iter().for_each(|warning| self.warn(warning.clone()));
         Ok(reply)
     }
 
-    pub(super) async fn watch(&self, prefix: String, since: Option<String>) -> Result<Events, Failure> {
+    pub(crate) async fn watch(&self, prefix: String, since: Option<String>) -> Result<Events, Failure> {
         self.gateway.watch(prefix, since).await
     }
 }
 
 impl Reply {
-    pub(super) fn parse<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         serde_json::from_slice(&self.body).map_err(|error| {
             Failure::new(format!("cannot understand the node's answer: {error}. Does the node have another version?"))
         })
@@ -181,12 +181,12 @@ impl Reply {
 }
 
 /// The path of a document below `root`, such as `/v1/docs`.
-pub(super) fn document_path(root: &str, address: &Address) -> String {
+pub(crate) fn document_path(root: &str, address: &Address) -> String {
     format!("{root}/{}/{}", address.collection(), encode(address.id(), false))
 }
 
 /// Encodes a name as one segment of a path. Refuses a name that would lead to another operation.
-pub(super) fn segment(name: &str) -> Result<String, Failure> {
+pub(crate) fn segment(name: &str) -> Result<String, Failure> {
     match name {
         "" | "." | ".." => Err(Failure::new(format!("`{name}` is not a valid name: choose another one"))),
         _ => Ok(encode(name, false)),

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use axum::http::Method;
 use folkmoot_contract::{InboxItem, InboxPage, Lock, LockGrant, QueueClaim, Sent, TaskPushed, TaskRenewed, Tasks};
 use folkmoot_fleet::leases::WRITES_MAY_BE_MISSING;
+use folkmoot_fleet::runs::document_of_lock;
 use folkmoot_fleet::tasks::{Blocker, Task, TaskState};
+use http::Method;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::call::{Call, Failure, segment};
-use super::leases::Held;
-use super::tool::{
+use crate::call::{Call, Failure, segment};
+use crate::leases::Held;
+use crate::tool::{
     EXCERPT_BYTES_MAX, PAGE_LEN_DEFAULT, RESULT_BYTES_MAX, ToolResult, check_writable, page_len, wait_ms,
 };
-use crate::http::permission::document_of_lock;
 
 /// Without a connection, an agent can renew a lease only between two steps of its work, and a step can take minutes.
 const LEASE_SECONDS: u64 = 300;
@@ -26,7 +26,7 @@ const KEPT_LEASE_SECONDS: u64 = 60;
 /// Adds a task to a queue, for one agent to claim.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct CreateTask {
+pub(crate) struct CreateTask {
     queue: String,
     /// The work: text or any JSON
     payload: Value,
@@ -36,7 +36,7 @@ pub(super) struct CreateTask {
     after: Option<Vec<String>>,
 }
 
-pub(super) async fn create_task(call: Call, CreateTask { queue, payload, priority, after }: CreateTask) -> ToolResult {
+pub(crate) async fn create_task(call: Call, CreateTask { queue, payload, priority, after }: CreateTask) -> ToolResult {
     let mut task = json!({ "payload": payload, "priority": priority.unwrap_or(0) });
     // A node of version 0.3 refuses the field.
     if let Some(after) = after.filter(|after| !after.is_empty()) {
@@ -49,7 +49,7 @@ pub(super) async fn create_task(call: Call, CreateTask { queue, payload, priorit
 /// Lists tasks, with their workers, their results, and the tasks that block them.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ListTasks {
+pub(crate) struct ListTasks {
     queue: Option<String>,
     /// pending (includes blocked), blocked, claimed, running, done, failed or cancelled
     state: Option<String>,
@@ -58,7 +58,7 @@ pub(super) struct ListTasks {
     limit: Option<usize>,
 }
 
-pub(super) async fn list_tasks(call: Call, ListTasks { queue, state, after, limit }: ListTasks) -> ToolResult {
+pub(crate) async fn list_tasks(call: Call, ListTasks { queue, state, after, limit }: ListTasks) -> ToolResult {
     let parameters = json!({ "queue": queue, "state": state, "after": after, "limit": page_len(limit) });
     let page: Tasks = call.get("/v1/tasks", parameters).await?;
     if page.items.iter().any(|task| !task.stale.is_empty()) {
@@ -102,7 +102,7 @@ fn listed(call: &Call, task: Task) -> Value {
 /// agent gets it during your lease. Keep the token.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ClaimTask {
+pub(crate) struct ClaimTask {
     queue: String,
     /// Your name
     worker: String,
@@ -112,7 +112,7 @@ pub(super) struct ClaimTask {
     wait_seconds: Option<u64>,
 }
 
-pub(super) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
+pub(crate) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
     let ClaimTask { queue, worker, lease_seconds, wait_seconds } = claim;
     let (lease_ms, wait_ms) = (lease_ms(&call, lease_seconds), wait_ms(wait_seconds)?);
     let request = json!({ "worker": worker, "lease_ms": lease_ms, "wait_ms": wait_ms });
@@ -147,14 +147,14 @@ pub(super) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
 /// Reports progress on your task, and renews its lease. Stop if `cancel` is true.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ReportProgress {
+pub(crate) struct ReportProgress {
     id: String,
     token: u64,
     /// Text or any JSON
     progress: Value,
 }
 
-pub(super) async fn report_progress(call: Call, ReportProgress { id, token, progress }: ReportProgress) -> ToolResult {
+pub(crate) async fn report_progress(call: Call, ReportProgress { id, token, progress }: ReportProgress) -> ToolResult {
     let path = format!("/v1/tasks/{}", segment(&id)?);
     let renewed: TaskRenewed = call.send(Method::PUT, &format!("{path}/claim"), json!({ "token": token })).await?;
     let answer = keep(&call, Held::Task(id), renewed.token, renewed.expires_in_ms, json!({ "cancel": renewed.cancel }));
@@ -173,7 +173,7 @@ pub(super) async fn report_progress(call: Call, ReportProgress { id, token, prog
 /// Ends your task with a result, or with an error. After an error, it may be tried again.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct CompleteTask {
+pub(crate) struct CompleteTask {
     id: String,
     token: u64,
     /// Text or any JSON
@@ -181,7 +181,7 @@ pub(super) struct CompleteTask {
     error: Option<String>,
 }
 
-pub(super) async fn complete_task(call: Call, CompleteTask { id, token, result, error }: CompleteTask) -> ToolResult {
+pub(crate) async fn complete_task(call: Call, CompleteTask { id, token, result, error }: CompleteTask) -> ToolResult {
     let (verb, report) = match (result, error) {
         (result, None) => ("complete", json!({ "token": token, "result": result })),
         (None, Some(error)) => ("fail", json!({ "token": token, "error": error })),
@@ -197,11 +197,11 @@ pub(super) async fn complete_task(call: Call, CompleteTask { id, token, result, 
 /// Puts a failed or cancelled task back into its queue. The tasks that wait for it then go on.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct RetryTask {
+pub(crate) struct RetryTask {
     id: String,
 }
 
-pub(super) async fn retry_task(call: Call, RetryTask { id }: RetryTask) -> ToolResult {
+pub(crate) async fn retry_task(call: Call, RetryTask { id }: RetryTask) -> ToolResult {
     let task: Task = call.exchange(Method::POST, format!("/v1/tasks/{}/retry", segment(&id)?), None).await?.parse()?;
     Ok(json!({ "state": task.state }).into())
 }
@@ -209,7 +209,7 @@ pub(super) async fn retry_task(call: Call, RetryTask { id }: RetryTask) -> ToolR
 /// Takes a lock that only one agent can hold, until its lease ends. Keep the token.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct AcquireLock {
+pub(crate) struct AcquireLock {
     name: String,
     /// Your name
     holder: String,
@@ -221,7 +221,7 @@ pub(super) struct AcquireLock {
     token: Option<u64>,
 }
 
-pub(super) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult {
+pub(crate) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult {
     let AcquireLock { name, holder, lease_seconds, wait_seconds, token } = acquire;
     let (lease_ms, wait_ms) = (lease_ms(&call, lease_seconds), wait_ms(wait_seconds)?);
     let (method, request) = match token {
@@ -252,12 +252,12 @@ pub(super) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult
 /// Frees a lock that you hold.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ReleaseLock {
+pub(crate) struct ReleaseLock {
     name: String,
     token: u64,
 }
 
-pub(super) async fn release_lock(call: Call, ReleaseLock { name, token }: ReleaseLock) -> ToolResult {
+pub(crate) async fn release_lock(call: Call, ReleaseLock { name, token }: ReleaseLock) -> ToolResult {
     call.send::<IgnoredAny>(Method::DELETE, &lock_path(&name)?, json!({ "token": token })).await?;
     forget(&call, Held::Lock(name), token);
     Ok(json!({ "released": true }).into())
@@ -266,7 +266,7 @@ pub(super) async fn release_lock(call: Call, ReleaseLock { name, token }: Releas
 /// Sends a message to another agent. It waits up to 7 days for its reader.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct SendMessage {
+pub(crate) struct SendMessage {
     /// Your name
     from: String,
     /// A name, group:NAME, or all
@@ -275,7 +275,7 @@ pub(super) struct SendMessage {
     body: Value,
 }
 
-pub(super) async fn send_message(call: Call, SendMessage { from, to, body }: SendMessage) -> ToolResult {
+pub(crate) async fn send_message(call: Call, SendMessage { from, to, body }: SendMessage) -> ToolResult {
     let sent: Sent = call.post("/v1/messages", json!({ "from": from, "to": to, "body": body })).await?;
     if !sent.dropped.is_empty() {
         call.warn(format!("the mailbox is full, and has dropped these messages: {}", sent.dropped.join(", ")));
@@ -286,7 +286,7 @@ pub(super) async fn send_message(call: Call, SendMessage { from, to, body }: Sen
 /// Reads your messages, or waits for one. They come again until you acknowledge them.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ReadMessages {
+pub(crate) struct ReadMessages {
     /// Your name
     name: String,
     groups: Option<Vec<String>>,
@@ -296,7 +296,7 @@ pub(super) struct ReadMessages {
     wait_seconds: Option<u64>,
 }
 
-pub(super) async fn read_messages(call: Call, read: ReadMessages) -> ToolResult {
+pub(crate) async fn read_messages(call: Call, read: ReadMessages) -> ToolResult {
     let ReadMessages { name, groups, acknowledge, wait_seconds } = read;
     let wait_ms = Some(wait_ms(wait_seconds)?).filter(|wait_ms| *wait_ms > 0);
     let path = format!("/v1/inboxes/{}", segment(&name)?);

@@ -1,5 +1,5 @@
-//! `/mcp`: serves the protocol with the transport Streamable HTTP. The endpoint has no sessions, so any node can answer
-//! any request.
+//! `/mcp`: serves the tools of [`folkmoot_mcp`] with the transport Streamable HTTP. The endpoint has no sessions, so
+//! any node can answer any request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,17 +10,14 @@ use axum::response::Response;
 use folkmoot_contract::url::query;
 use folkmoot_contract::{Event, Role};
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, check_collection};
+use folkmoot_mcp::{Events, Failure, Gateway, MEMORY_DEFAULT, Reply, Request, Server, WatchStep};
 use folkmoot_node::SessionToken;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use rmcp::transport::streamable_http_server::session::never::NeverSessionManager;
-use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, StreamableHttpService};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::call::{Events, Failure, Gateway, Reply, Request, WatchStep};
-use super::server::{MEMORY_DEFAULT, Server};
 use crate::http::body::{BODY_BYTES_MAX, JSON};
 use crate::http::openapi::OBJECT;
 use crate::http::operation::{ApiRequest, CLOCK, HandlerResult, OnlyRead, Operations, Raw, clock_of, with_clock};
@@ -59,17 +56,10 @@ async fn serve(req: ApiRequest) -> HandlerResult {
     let seen = Mutex::new(req.clock.clone());
     let gateway = Arc::new(InProcess { req: req.clone(), seen, has_written: AtomicBool::new(false) });
     let server = Server::new(gateway.clone(), memory);
-    // The gate has checked `Host` and `Origin`. Unlike the check of `rmcp`, it knows all names of this API.
-    let config = StreamableHttpServerConfig::default()
-        .disable_allowed_hosts()
-        .with_legacy_session_mode(false)
-        .with_json_response(true)
-        .with_max_request_body_bytes(BODY_BYTES_MAX);
-    let sessions = Arc::new(NeverSessionManager::default());
-    let service = StreamableHttpService::new(move || Ok(server.clone()), sessions, config);
     let mut request = http::Request::new(Body::from(req.received()?.bytes().to_vec()));
     (*request.method_mut(), *request.headers_mut()) = (Method::POST, req.headers.clone());
-    let mut response = service.handle(request).await.map(Body::new);
+    // The gate has checked `Host` and `Origin`.
+    let mut response = server.answer(request, BODY_BYTES_MAX).await;
     if !gateway.has_written.load(Ordering::Relaxed) {
         response.extensions_mut().insert(OnlyRead);
     }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::Method;
 use folkmoot_contract::base::keeper::{LeaseKeeper, Lost, NotRenewed, Renewer, either};
 use folkmoot_contract::base::lock::{Grant, LockError};
 use folkmoot_contract::boot_clock::{boot_time, sleep_until};
 use futures::future::join_all;
+use http::Method;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::call::{Call, Failure, segment};
+use crate::call::{Call, Failure, segment};
 
 /// A lease is renewed for this long after the agent last asked for it. An agent may stay connected for days after it
 /// has forgotten a lock.
@@ -28,7 +28,7 @@ const LEASES_MAX: usize = 1_000;
 const ATTEMPT_TIME_MIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Held {
+pub(crate) enum Held {
     Task(String),
     Lock(String),
 }
@@ -57,7 +57,7 @@ impl Held {
 
 /// The leases of one agent. Its clones share them.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Leases(Arc<Mutex<BTreeMap<(Held, u64), Kept>>>);
+pub(crate) struct Leases(Arc<Mutex<BTreeMap<(Held, u64), Kept>>>);
 
 #[derive(Debug)]
 struct Kept {
@@ -207,8 +207,8 @@ mod tests {
     use folkmoot_node::SessionToken;
     use futures::future::BoxFuture;
 
-    use super::super::call::{Events, Gateway, Reply, Request};
     use super::*;
+    use crate::call::{Events, Gateway, Reply, Request};
 
     /// Grants every request.
     #[derive(Debug)]

@@ -8,13 +8,13 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::call::{Call, segment};
-use super::tool::{EXCERPT_BYTES_MAX, PAGE_LEN_DEFAULT, PAGE_LEN_MAX, ToolResult, check_writable};
+use crate::call::{Call, segment};
+use crate::tool::{EXCERPT_BYTES_MAX, PAGE_LEN_DEFAULT, PAGE_LEN_MAX, ToolResult, check_writable};
 
 /// Shares a statement. Returns at once the earlier statements that it contradicts or repeats.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Add {
+pub(crate) struct Add {
     /// Such as fact. Only statements of one type are compared
     #[serde(rename = "type")]
     kind: String,
@@ -24,7 +24,7 @@ pub(super) struct Add {
     confidence: Option<f64>,
 }
 
-pub(super) async fn add(call: Call, Add { kind, content, source, confidence }: Add) -> ToolResult {
+pub(crate) async fn add(call: Call, Add { kind, content, source, confidence }: Add) -> ToolResult {
     let item = KnowledgeItem { kind, content, source, confidence, ..KnowledgeItem::default() };
     let KnowledgeAdded { id, mut findings, .. } = call.post("/v1/knowledge", item).await?;
     findings.retain(|finding| finding.class != Class::Overlap);
@@ -36,7 +36,7 @@ pub(super) async fn add(call: Call, Add { kind, content, source, confidence }: A
 /// Finds statements and the facts of entities, the best first.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Search {
+pub(crate) struct Search {
     /// Keywords or a question
     text: Option<String>,
     #[serde(rename = "type")]
@@ -45,7 +45,7 @@ pub(super) struct Search {
     after: Option<String>,
 }
 
-pub(super) async fn search(call: Call, Search { text, kind, after }: Search) -> ToolResult {
+pub(crate) async fn search(call: Call, Search { text, kind, after }: Search) -> ToolResult {
     let parameters =
         json!({ "text": text, "type": kind, "memory": call.memory, "after": after, "limit": PAGE_LEN_DEFAULT });
     let mut page: KnowledgeListing = call.get("/v1/knowledge", parameters).await?;
@@ -65,7 +65,7 @@ pub(super) async fn search(call: Call, Search { text, kind, after }: Search) -> 
 /// Lists fields that got different values at the same time, and statements that contradict or repeat each other.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ListConflicts {
+pub(crate) struct ListConflicts {
     collection: Option<String>,
     /// Also list statements that only share a part
     overlaps: Option<bool>,
@@ -76,7 +76,7 @@ pub(super) struct ListConflicts {
 /// One call skips the overlaps of at most this many pages. Its `next` then continues.
 const SKIPPED_PAGES_MAX: usize = 100;
 
-pub(super) async fn list_conflicts(
+pub(crate) async fn list_conflicts(
     call: Call,
     ListConflicts { collection, overlaps, after }: ListConflicts,
 ) -> ToolResult {
@@ -117,7 +117,7 @@ pub(super) async fn list_conflicts(
 /// Ends a conflict from list_conflicts.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ResolveConflict {
+pub(crate) struct ResolveConflict {
     id: String,
     /// One of its values, or a new one. For statements, a new one is a text
     #[serde(default, deserialize_with = "present")]
@@ -126,7 +126,7 @@ pub(super) struct ResolveConflict {
     resolver: Option<String>,
 }
 
-pub(super) async fn resolve_conflict(
+pub(crate) async fn resolve_conflict(
     call: Call,
     ResolveConflict { id, value, resolver }: ResolveConflict,
 ) -> ToolResult {

@@ -16,19 +16,19 @@ use schemars::{JsonSchema, Schema};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::call::{Call, Failure};
-use super::{advice, changes, coordination, documents, knowledge, memory};
+use crate::call::{Call, Failure};
+use crate::{advice, changes, coordination, documents, knowledge, memory};
 
 /// The maximum size of the result of a read. It has room for the largest value, 1 MiB. A result is sent as text and as
 /// JSON, and the official SDK refuses a message over 10 MiB.
-pub(super) const RESULT_BYTES_MAX: usize = 2 << 20;
+pub(crate) const RESULT_BYTES_MAX: usize = 2 << 20;
 /// A page has few items, because each one takes space in the agent's context.
-pub(super) const PAGE_LEN_DEFAULT: usize = 20;
-pub(super) const PAGE_LEN_MAX: usize = 100;
+pub(crate) const PAGE_LEN_DEFAULT: usize = 20;
+pub(crate) const PAGE_LEN_MAX: usize = 100;
 /// A search shows at most this much of one text.
-pub(super) const EXCERPT_BYTES_MAX: usize = 1 << 10;
+pub(crate) const EXCERPT_BYTES_MAX: usize = 1 << 10;
 
-pub(super) static TOOLS: LazyLock<Vec<Tool>> = LazyLock::new(|| {
+pub(crate) static TOOLS: LazyLock<Vec<Tool>> = LazyLock::new(|| {
     use Effect::{Adds, Changes, Reads};
     vec![
         Tool::new("create_entities", Adds, memory::create_entities),
@@ -62,11 +62,11 @@ pub(super) static TOOLS: LazyLock<Vec<Tool>> = LazyLock::new(|| {
     ]
 });
 
-pub(super) type ToolResult<T = Answer> = Result<T, Failure>;
+pub(crate) type ToolResult<T = Answer> = Result<T, Failure>;
 
 /// The result of a tool. Some clients show the text to the agent, and others the JSON.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(crate) struct Answer {
     pub text: String,
     pub json: Value,
 }
@@ -86,7 +86,7 @@ enum Effect {
     Changes,
 }
 
-pub(super) struct Tool {
+pub(crate) struct Tool {
     pub description: model::Tool,
     effect: Effect,
     run: Box<dyn Fn(Call, Value) -> BoxFuture<'static, ToolResult> + Send + Sync>,
@@ -126,7 +126,7 @@ impl Tool {
     }
 }
 
-pub(super) fn too_large() -> Failure {
+pub(crate) fn too_large() -> Failure {
     Failure::new(format!(
         "the result is larger than {} MiB: ask for less. Use search_nodes for the memory, or `limit` and \
          `select` in find_documents",
@@ -136,7 +136,7 @@ pub(super) fn too_large() -> Failure {
 
 /// An agent on the node's host has the role `admin`. Without this check, a malicious text could trick the agent into
 /// creating a token, for example.
-pub(super) fn check_writable(document: &str) -> ToolResult<()> {
+pub(crate) fn check_writable(document: &str) -> ToolResult<()> {
     let collection = collection_of(document);
     if is_system(collection) {
         let advice = "Ask the user to do this with the command `folkmoot`";
@@ -146,16 +146,16 @@ pub(super) fn check_writable(document: &str) -> ToolResult<()> {
 }
 
 /// Shortens a text for an error message.
-pub(super) fn shown(text: &str) -> &str {
+pub(crate) fn shown(text: &str) -> &str {
     &text[..text.floor_char_boundary(80)]
 }
 
 /// A `limit` above the maximum is not an error, because the agent can continue with `next`.
-pub(super) fn page_len(limit: Option<usize>) -> usize {
+pub(crate) fn page_len(limit: Option<usize>) -> usize {
     limit.unwrap_or(PAGE_LEN_DEFAULT).clamp(1, PAGE_LEN_MAX)
 }
 
-pub(super) fn wait_ms(seconds: Option<u64>) -> ToolResult<u64> {
+pub(crate) fn wait_ms(seconds: Option<u64>) -> ToolResult<u64> {
     match seconds.unwrap_or(0).saturating_mul(1_000) {
         wait_ms @ ..=WAIT_MS_MAX => Ok(wait_ms),
         _ => Err(Failure::new(format!("`wait_seconds` can be at most {}: call again to wait", WAIT_MS_MAX / 1_000))),

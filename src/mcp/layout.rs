@@ -9,14 +9,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use folkmoot_contract::{MemoryReview, Op};
 use folkmoot_core::document::Address;
-pub(super) use folkmoot_node::fleet::knowledge::{ENTITIES, OBSERVATIONS};
+pub(crate) use folkmoot_node::fleet::knowledge::{ENTITIES, OBSERVATIONS};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::graph::{Disputed, Entity, Relation};
-use super::tool::shown;
+use crate::graph::{Disputed, Entity, Relation};
+use crate::tool::shown;
 
-pub(super) const RELATIONS: &str = "relations/";
+pub(crate) const RELATIONS: &str = "relations/";
 const CREATED: &str = "created";
 /// An id that starts with this character is a hash.
 const HASHED: char = '~';
@@ -26,7 +26,7 @@ type Stamp = String;
 /// The document of an entity.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct StoredEntity {
+pub(crate) struct StoredEntity {
     pub name: String,
     pub entity_type: String,
     #[serde(default)]
@@ -38,7 +38,7 @@ pub(super) struct StoredEntity {
 
 /// The document of a relation.
 #[derive(Debug, Deserialize)]
-pub(super) struct StoredRelation {
+pub(crate) struct StoredRelation {
     #[serde(flatten)]
     pub relation: Relation,
     created: BTreeMap<Stamp, Ends>,
@@ -46,7 +46,7 @@ pub(super) struct StoredRelation {
 
 /// The creations of the two entities of a relation. A list is empty if the entity does not exist.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Ends {
+pub(crate) struct Ends {
     pub from: Vec<Stamp>,
     pub to: Vec<Stamp>,
 }
@@ -141,7 +141,7 @@ impl StoredRelation {
 }
 
 /// The id has the name itself if possible, so that people can find the document.
-pub(super) fn entity_id(name: &str) -> String {
+pub(crate) fn entity_id(name: &str) -> String {
     let id = format!("{ENTITIES}{name}");
     match name.is_empty() || name.starts_with(HASHED) || Address::new("any", &id).is_err() {
         true => format!("{ENTITIES}{HASHED}{}", hash(&json!(name))),
@@ -149,7 +149,7 @@ pub(super) fn entity_id(name: &str) -> String {
     }
 }
 
-pub(super) fn relation_id(Relation { from, to, relation_type }: &Relation) -> String {
+pub(crate) fn relation_id(Relation { from, to, relation_type }: &Relation) -> String {
     format!("{RELATIONS}{}", hash(&json!([from, relation_type, to])))
 }
 

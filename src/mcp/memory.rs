@@ -9,38 +9,38 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::call::{Call, Failure};
-use super::graph::{Change, Entity, Existing, Graph, ITEMS_MAX, Relation, Reviewed, review};
-use super::search;
-use super::tool::{Answer, RESULT_BYTES_MAX, ToolResult};
+use crate::call::{Call, Failure};
+use crate::graph::{Change, Entity, Existing, Graph, ITEMS_MAX, Relation, Reviewed, review};
+use crate::search;
+use crate::tool::{Answer, RESULT_BYTES_MAX, ToolResult};
 
 /// The maximum number of attempts for a change whose documents other agents delete meanwhile.
 const ATTEMPTS_MAX: usize = 8;
 
 /// Adds entities to the shared memory, a knowledge graph. Skips names that exist.
 #[derive(Deserialize, JsonSchema)]
-pub(super) struct CreateEntities {
+pub(crate) struct CreateEntities {
     entities: Vec<Entity>,
 }
 
-pub(super) async fn create_entities(call: Call, CreateEntities { entities }: CreateEntities) -> ToolResult {
+pub(crate) async fn create_entities(call: Call, CreateEntities { entities }: CreateEntities) -> ToolResult {
     let created = change(&entities, || Change::new(&call).create_entities(&entities, Existing::Skip)).await?;
     Ok(listed("entities", &created))
 }
 
 /// Links entities by their names. Write relationType in the active voice, such as works_at.
 #[derive(Deserialize, JsonSchema)]
-pub(super) struct CreateRelations {
+pub(crate) struct CreateRelations {
     relations: Vec<Relation>,
 }
 
-pub(super) async fn create_relations(call: Call, CreateRelations { relations }: CreateRelations) -> ToolResult {
+pub(crate) async fn create_relations(call: Call, CreateRelations { relations }: CreateRelations) -> ToolResult {
     Ok(listed("relations", &change(&relations, || Change::new(&call).create_relations(&relations)).await?))
 }
 
 /// Adds facts to entities that exist.
 #[derive(Deserialize, JsonSchema)]
-pub(super) struct AddObservations {
+pub(crate) struct AddObservations {
     observations: Vec<Addition>,
 }
 
@@ -58,7 +58,7 @@ struct Added {
     added_observations: Vec<String>,
 }
 
-pub(super) async fn add_observations(call: Call, AddObservations { observations }: AddObservations) -> ToolResult {
+pub(crate) async fn add_observations(call: Call, AddObservations { observations }: AddObservations) -> ToolResult {
     let additions: Vec<_> = observations.into_iter().map(|it| (it.entity_name, it.contents)).collect();
     let added = change(&additions, || Change::new(&call).add_observations(&additions)).await?;
     let result = |((entity_name, _), added_observations)| Added { entity_name, added_observations };
@@ -68,18 +68,18 @@ pub(super) async fn add_observations(call: Call, AddObservations { observations 
 /// Deletes entities and their relations from the memory.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct DeleteEntities {
+pub(crate) struct DeleteEntities {
     entity_names: Vec<String>,
 }
 
-pub(super) async fn delete_entities(call: Call, DeleteEntities { entity_names }: DeleteEntities) -> ToolResult {
+pub(crate) async fn delete_entities(call: Call, DeleteEntities { entity_names }: DeleteEntities) -> ToolResult {
     change(&entity_names, || Change::new(&call).delete_entities(&entity_names)).await?;
     Ok(deleted("Entities"))
 }
 
 /// Deletes facts from entities. Give their exact texts.
 #[derive(Deserialize, JsonSchema)]
-pub(super) struct DeleteObservations {
+pub(crate) struct DeleteObservations {
     deletions: Vec<Deletion>,
 }
 
@@ -90,7 +90,7 @@ struct Deletion {
     observations: Vec<String>,
 }
 
-pub(super) async fn delete_observations(
+pub(crate) async fn delete_observations(
     call: Call,
     DeleteObservations { deletions }: DeleteObservations,
 ) -> ToolResult {
@@ -101,31 +101,31 @@ pub(super) async fn delete_observations(
 
 /// Deletes relations from the memory.
 #[derive(Deserialize, JsonSchema)]
-pub(super) struct DeleteRelations {
+pub(crate) struct DeleteRelations {
     relations: Vec<Relation>,
 }
 
-pub(super) async fn delete_relations(call: Call, DeleteRelations { relations }: DeleteRelations) -> ToolResult {
+pub(crate) async fn delete_relations(call: Call, DeleteRelations { relations }: DeleteRelations) -> ToolResult {
     change(&relations, || Change::new(&call).delete_relations(&relations)).await?;
     Ok(deleted("Relations"))
 }
 
 /// Returns the whole memory. Prefer search_nodes.
 #[derive(Deserialize, JsonSchema)]
-pub(super) struct ReadGraph {}
+pub(crate) struct ReadGraph {}
 
-pub(super) async fn read_graph(call: Call, _: ReadGraph) -> ToolResult {
+pub(crate) async fn read_graph(call: Call, _: ReadGraph) -> ToolResult {
     Ok(Graph::read(&call, None, RESULT_BYTES_MAX).await?.limited(&call).into())
 }
 
 /// Returns the entities whose name, type or facts match the query best, and their relations.
 #[derive(Deserialize, JsonSchema)]
-pub(super) struct SearchNodes {
+pub(crate) struct SearchNodes {
     /// Keywords or a question
     query: String,
 }
 
-pub(super) async fn search_nodes(call: Call, SearchNodes { query }: SearchNodes) -> ToolResult {
+pub(crate) async fn search_nodes(call: Call, SearchNodes { query }: SearchNodes) -> ToolResult {
     let all = Arc::new(Graph::read(&call, None, usize::MAX).await?);
     let (memory, text) = (all.clone(), query.clone());
     if let Some(found) = off_thread(move || search::literal(&memory.graph, &text)).await? {
@@ -147,11 +147,11 @@ async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
 
 /// Returns the entities with these names, and their relations.
 #[derive(Deserialize, JsonSchema)]
-pub(super) struct OpenNodes {
+pub(crate) struct OpenNodes {
     names: Vec<String>,
 }
 
-pub(super) async fn open_nodes(call: Call, OpenNodes { names }: OpenNodes) -> ToolResult {
+pub(crate) async fn open_nodes(call: Call, OpenNodes { names }: OpenNodes) -> ToolResult {
     let names: BTreeSet<String> = names.into_iter().collect();
     let is_named = |entity: &Entity| names.contains(&entity.name);
     Ok(Graph::read(&call, Some(&is_named), RESULT_BYTES_MAX).await?.limited(&call).into())

@@ -7,8 +7,8 @@ use folkmoot_fleet::knowledge::{Query, Words};
 use serde::Serialize;
 use serde_json::json;
 
-use super::graph::{Entity, Graph, Relation};
-use super::tool::{EXCERPT_BYTES_MAX, PAGE_LEN_DEFAULT};
+use crate::graph::{Entity, Graph, Relation};
+use crate::tool::{EXCERPT_BYTES_MAX, PAGE_LEN_DEFAULT};
 
 /// The entities and relations of a result have at most this much JSON. That is about 8,000 tokens.
 const FOUND_BYTES_MAX: usize = 32 << 10;
@@ -19,7 +19,7 @@ const RELATIONS_MAX: usize = 50;
 type Place = (usize, Option<usize>);
 
 /// The result of the reference server: the entities that contain the query literally. `None` if it is empty or large.
-pub(super) fn literal(graph: &Graph, query: &str) -> Option<Graph> {
+pub(crate) fn literal(graph: &Graph, query: &str) -> Option<Graph> {
     // Nearly each text contains a given letter. Whoever asks for `C` or `R` means the language.
     if matches!(query.as_bytes(), [letter] if letter.is_ascii_alphabetic()) {
         return None;
@@ -32,7 +32,7 @@ pub(super) fn literal(graph: &Graph, query: &str) -> Option<Graph> {
 
 /// The entities with the best observations, the best first. The `similar` entities follow. Also returns true if a match
 /// or a part of an entity was left out.
-pub(super) fn ranked(graph: &Graph, text: &str, similar: &BTreeSet<String>) -> (Graph, bool) {
+pub(crate) fn ranked(graph: &Graph, text: &str, similar: &BTreeSet<String>) -> (Graph, bool) {
     let query = Query::of(text);
     let mut places = query.as_ref().map(|query| rank(graph, query)).unwrap_or_default();
     let mut seen: BTreeSet<Place> = places.iter().copied().collect();

@@ -14,9 +14,9 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::call::{Call, Failure, document_path};
-use super::layout::{ENTITIES, Ends, OBSERVATIONS, RELATIONS, StoredEntity, StoredRelation, entity_id, relation_id};
-use super::tool::{PAGE_LEN_DEFAULT, PAGE_LEN_MAX, ToolResult, check_writable, shown, too_large};
+use crate::call::{Call, Failure, document_path};
+use crate::layout::{ENTITIES, Ends, OBSERVATIONS, RELATIONS, StoredEntity, StoredRelation, entity_id, relation_id};
+use crate::tool::{PAGE_LEN_DEFAULT, PAGE_LEN_MAX, ToolResult, check_writable, shown, too_large};
 
 /// The maximum number of entities or relations in one change. They must fit into one batch.
 pub const ITEMS_MAX: usize = WRITES_MAX;
@@ -50,7 +50,7 @@ pub struct Relation {
 /// An observation with a conflict that waits for a decision.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Disputed {
+pub(crate) struct Disputed {
     pub entity_name: String,
     /// The start of the text.
     pub observation: String,
@@ -68,7 +68,7 @@ pub struct Graph {
 
 /// A graph without its superseded observations.
 #[derive(Debug, Serialize)]
-pub(super) struct Reviewed {
+pub(crate) struct Reviewed {
     #[serde(flatten)]
     pub graph: Graph,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -110,7 +110,7 @@ impl Graph {
 
     /// Reads the entities that `filter` accepts, and each relation that starts or ends at one of them. Without a
     /// filter, it also reads the relations between entities that do not exist.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         call: &Call,
         filter: Option<&(dyn Fn(&Entity) -> bool + Sync)>,
         bytes_max: usize,
@@ -164,7 +164,7 @@ impl Graph {
 
 /// Says what the creation of an entity does if the entity exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Existing {
+pub(crate) enum Existing {
     Skip,
     /// Add the observations that the entity lacks.
     Extend,
@@ -172,7 +172,7 @@ pub(super) enum Existing {
 
 /// One change of the graph. It fails with `not-found` if another agent deletes a document between the read and the
 /// write. In this case, repeat the change.
-pub(super) struct Change<'c> {
+pub(crate) struct Change<'c> {
     call: &'c Call,
     /// The entities that were read, by name. They include the effects of `writes`.
     entities: BTreeMap<String, Option<StoredEntity>>,
@@ -346,7 +346,7 @@ impl<'c> Change<'c> {
     }
 }
 
-pub(super) async fn review(call: &Call, question: MemoryQuestion) -> ToolResult<MemoryReview> {
+pub(crate) async fn review(call: &Call, question: MemoryQuestion) -> ToolResult<MemoryReview> {
     call.post(&format!("/v1/memories/{}/review", call.memory), question).await
 }
 

@@ -11,11 +11,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
-use super::advice::WATCH_AGAIN;
-use super::call::{Call, Events, Failure, WatchStep, document_path};
-use super::layout::{OBSERVATIONS, entity_id};
-use super::tool::{PAGE_LEN_MAX, ToolResult, page_len, wait_ms};
-use crate::http::wire;
+use crate::advice::WATCH_AGAIN;
+use crate::call::{Call, Events, Failure, WatchStep, document_path};
+use crate::layout::{OBSERVATIONS, entity_id};
+use crate::tool::{PAGE_LEN_MAX, ToolResult, page_len, wait_ms};
 
 /// After its first change, a watch collects further changes for this long. It is also the shortest wait.
 const COLLECT_TIME: Duration = Duration::from_millis(100);
@@ -25,7 +24,7 @@ const CHANGE_BYTES_MAX: usize = 16 << 10;
 /// Waits until documents change, and returns the changes. Pass `next` as `since` to miss none.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Watch {
+pub(crate) struct Watch {
     /// The start of the names, such as tasks/, or jobs/*/state
     prefix: String,
     since: Option<String>,
@@ -33,7 +32,7 @@ pub(super) struct Watch {
     wait_seconds: Option<u64>,
 }
 
-pub(super) async fn watch(call: Call, Watch { prefix, since, wait_seconds }: Watch) -> ToolResult {
+pub(crate) async fn watch(call: Call, Watch { prefix, since, wait_seconds }: Watch) -> ToolResult {
     let wait = Duration::from_millis(wait_ms(wait_seconds)?).max(COLLECT_TIME);
     let mut events = call.watch(prefix, since).await?;
     let (mut next, _) = next_change(&mut events).await?;
@@ -68,7 +67,7 @@ fn describe(event: Event) -> Option<Value> {
         Event::Delete(it) => Some(json!({ "document": format!("{}/{}", it.collection, it.id), "deleted": true })),
         Event::Put(put) => {
             let document = format!("{}/{}", put.collection, put.document.id);
-            Some(match wire::text(&put).len() > CHANGE_BYTES_MAX {
+            Some(match serde_json::to_string(&put).unwrap_or_default().len() > CHANGE_BYTES_MAX {
                 true => too_large(&document),
                 false => json!({ "document": document, "fields": put.document.fields }),
             })
@@ -84,7 +83,7 @@ fn too_large(document: &str) -> Value {
 /// Lists when and on which node a document or an entity changed, the newest change first. Includes deleted facts.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ReadHistory {
+pub(crate) struct ReadHistory {
     /// collection/id
     document: Option<String>,
     /// Or the name of an entity
@@ -94,7 +93,7 @@ pub(super) struct ReadHistory {
     limit: Option<usize>,
 }
 
-pub(super) async fn history(call: Call, ReadHistory { document, entity, before, limit }: ReadHistory) -> ToolResult {
+pub(crate) async fn history(call: Call, ReadHistory { document, entity, before, limit }: ReadHistory) -> ToolResult {
     let address = match (&document, &entity) {
         (Some(document), None) => Address::parse(document)?,
         (None, Some(name)) => Address::new(&call.memory, &entity_id(name))?,

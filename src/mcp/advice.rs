@@ -1,12 +1,12 @@
 //! The errors of the API advise commands, flags and headers. An agent has only tools, so it gets other advice.
 
-use super::call::Failure;
-use crate::http::problem::RESYNC;
-use crate::resources::locks::HELD_ADVICE;
+use folkmoot_contract::{HELD_ADVICE, RESYNC};
 
-pub(super) const WATCH_AGAIN: &str = "watch without `since`, and then read the documents again";
+use crate::call::Failure;
 
-pub(super) fn for_agent(mut failure: Failure) -> Failure {
+pub(crate) const WATCH_AGAIN: &str = "watch without `since`, and then read the documents again";
+
+pub(crate) fn for_agent(mut failure: Failure) -> Failure {
     if failure.problem.is_none() {
         return failure;
     }

@@ -2,39 +2,38 @@
 
 use std::collections::BTreeMap;
 
-use axum::http::Method;
 use folkmoot_contract::base::pattern::unmatched_star;
 use folkmoot_contract::url::query;
 use folkmoot_contract::{Document, Embedding, Listing, NearestQuery, Neighbours};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::check_collection;
+use http::Method;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use super::call::{Call, Failure, document_path};
-use super::tool::{ToolResult, check_writable, page_len};
-use crate::http::condition;
+use crate::call::{Call, Failure, document_path};
+use crate::tool::{ToolResult, check_writable, page_len};
 
 /// Reads a shared JSON document. `siblings` lists values that were written concurrently.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Read {
+pub(crate) struct Read {
     /// collection/id, such as notes/plan
     document: String,
     /// A past time: ISO, or an age such as -2h
     at: Option<String>,
 }
 
-pub(super) async fn read(call: Call, Read { document, at }: Read) -> ToolResult {
+pub(crate) async fn read(call: Call, Read { document, at }: Read) -> ToolResult {
     let path = document_path("/v1/docs", &Address::parse(&document)?) + &query(&json!({ "at": at }));
     let reply = call.exchange(Method::GET, path, None).await?;
     let document: Document = reply.parse()?;
     document.coverage.iter().flat_map(|coverage| coverage.warnings()).for_each(|warning| call.warn(warning));
     let mut shown = shown(document);
     if let Some(etag) = &reply.etag {
-        shown["etag"] = json!(condition::version(etag));
+        shown["etag"] = json!(folkmoot_contract::etag::version(etag));
     }
     Ok(shown.into())
 }
@@ -42,7 +41,7 @@ pub(super) async fn read(call: Call, Read { document, at }: Read) -> ToolResult 
 /// Creates, changes or deletes a document. Concurrent changes of different fields merge.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Write {
+pub(crate) struct Write {
     /// collection/id
     document: String,
     /// Fields to set. Objects merge with the old value, and null removes a field
@@ -54,7 +53,7 @@ pub(super) struct Write {
     if_match: Option<String>,
 }
 
-pub(super) async fn write(call: Call, Write { document, set, increment, delete, if_match }: Write) -> ToolResult {
+pub(crate) async fn write(call: Call, Write { document, set, increment, delete, if_match }: Write) -> ToolResult {
     let address = Address::parse(&document)?;
     check_writable(&document)?;
     let mut writes = Vec::new();
@@ -82,7 +81,7 @@ pub(super) async fn write(call: Call, Write { document, set, increment, delete, 
 /// Lists or finds the documents of a collection, such as tasks.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Find {
+pub(crate) struct Find {
     collection: String,
     /// A CEL filter, such as owner == "ada" && size > 2
     #[serde(rename = "where")]
@@ -107,7 +106,7 @@ enum Near {
     Vector(Vec<f64>),
 }
 
-pub(super) async fn find(call: Call, find: Find) -> ToolResult {
+pub(crate) async fn find(call: Call, find: Find) -> ToolResult {
     let Find { collection, filter, prefix, sort, select, near, after, limit } = find;
     check_collection(&collection)?;
     let limit = page_len(limit);
