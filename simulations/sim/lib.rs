@@ -166,8 +166,6 @@ mod shrink;
 mod simulation;
 pub mod story;
 mod tasks;
-#[cfg(test)]
-mod tests;
 pub mod trace;
 mod validation;
 mod vms;

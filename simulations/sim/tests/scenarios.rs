@@ -6,20 +6,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::{fs, thread};
 
-use folkmoot_allocator as _;
 use folkmoot_core::clock::Millis;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::{Edit, Write};
 use folkmoot_core::engine::hooks::Mutant;
-
-use super::fault::FaultKind;
-use super::oracle::Finding;
-use super::plan::Plan;
-use super::probe::{Probe, Probes};
-use super::run::{RunOptions, run};
-use super::scenario::Scenario;
-use super::workload::{Kind, Recording, WorkloadGenerator};
-use super::world::HookChoice;
+use folkmoot_sim::fault::FaultKind;
+use folkmoot_sim::probe::{Probe, Probes};
+use folkmoot_sim::workload::{Kind, Recording, WorkloadGenerator};
+use folkmoot_sim::{Finding, HookChoice, Plan, RunOptions, Scenario, run};
 
 /// The minimum time limit for agreement when nodes miss live batches. It overrides a shorter `within` in the scenario.
 const MISSED_WITHIN_MS: u64 = 5_000;
