@@ -1,6 +1,6 @@
 //! The sockets of the DNS server.
 //!
-//! `hickory_server::Server` is not used here, because it accepts TCP connections without a limit. They could take the
+//! The server of Hickory is not used here, because it accepts TCP connections without a limit. They could take the
 //! file descriptors of the store.
 
 use std::collections::VecDeque;
@@ -10,13 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_node::Node;
-use hickory_server::net::xfer::Protocol;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::packet::answer;
+use super::packet::{Protocol, answer};
 use super::udp;
 use super::zone::{DnsDomain, Zone};
 

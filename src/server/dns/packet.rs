@@ -2,11 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use hickory_server::net::xfer::Protocol;
-use hickory_server::proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, ResponseCode};
-use hickory_server::proto::serialize::binary::{BinDecodable, BinEncoder};
-use hickory_server::server::Request;
-use hickory_server::zone_handler::MessageResponseBuilder;
+use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, ResponseCode};
+use hickory_proto::serialize::binary::{BinDecodable, BinEncodable, BinEncoder};
 
 use super::zone::{Found, Zone};
 
@@ -16,6 +13,13 @@ const UDP_BYTES_MAX: u16 = 8_192;
 /// The sender of a datagram can be forged. So a public address gets at most this many times the bytes of its query, as
 /// in QUIC (RFC 9000, section 8). A longer answer is truncated, and a real client asks again over TCP.
 const AMPLIFICATION_MAX: usize = 3;
+
+/// The transport of a query, which limits the size of its answer.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Protocol {
+    Udp,
+    Tcp,
+}
 
 /// Returns `None` for a packet without a header. A response gets no answer either, or two servers could answer each
 /// other forever.
@@ -28,8 +32,11 @@ pub(super) fn answer(zone: &Zone, packet: &[u8], client: SocketAddr, protocol: P
         MessageType::Response => None,
         _ if metadata.op_code != OpCode::Query => error(ResponseCode::NotImp),
         _ if !is_plain => error(ResponseCode::FormErr),
-        _ => match Request::from_bytes(packet.to_vec(), client, protocol) {
-            Ok(request) => respond(zone, &request, packet.len()).or_else(|| error(ResponseCode::ServFail)),
+        _ => match Message::from_vec(packet) {
+            Ok(request) => {
+                let bytes_max = answer_bytes_max(&request, packet.len(), client.ip(), protocol);
+                respond(zone, request, bytes_max).or_else(|| error(ResponseCode::ServFail))
+            }
             Err(_) => error(ResponseCode::FormErr),
         },
     }
@@ -45,30 +52,37 @@ fn is_public(address: IpAddr) -> bool {
     }
 }
 
-fn respond(zone: &Zone, request: &Request, query_bytes: usize) -> Option<Vec<u8>> {
-    let bytes_max = match request.protocol() {
-        Protocol::Udp if is_public(request.src().ip()) => {
-            (AMPLIFICATION_MAX * query_bytes).min(UDP_BYTES_MIN.into()) as u16
-        }
+fn answer_bytes_max(request: &Message, query_bytes: usize, client: IpAddr, protocol: Protocol) -> u16 {
+    match protocol {
+        Protocol::Udp if is_public(client) => (AMPLIFICATION_MAX * query_bytes).min(UDP_BYTES_MIN.into()) as u16,
         Protocol::Udp => request.edns.as_ref().map_or(0, Edns::max_payload).clamp(UDP_BYTES_MIN, UDP_BYTES_MAX),
-        _ => u16::MAX,
-    };
+        Protocol::Tcp => u16::MAX,
+    }
+}
+
+fn respond(zone: &Zone, request: Message, bytes_max: u16) -> Option<Vec<u8>> {
     let found = match request.edns.as_ref().map(Edns::version) {
         Some(1..) => Found::empty(ResponseCode::BADVERS),
-        _ => zone.find(request.request_info().ok()?.query.original(), bytes_max.into()),
+        _ => zone.find(request.queries.first()?, bytes_max.into()),
     };
-    let mut metadata = Metadata::response_from_request(&request.metadata);
-    metadata.response_code = found.code;
-    metadata.authoritative = matches!(found.code, ResponseCode::NoError | ResponseCode::NXDomain);
-    let soa = (metadata.authoritative && found.answers.is_empty()).then(|| zone.soa());
-    let mut edns = Edns::new();
-    edns.set_max_payload(UDP_BYTES_MAX);
-    let builder = MessageResponseBuilder::new(&request.queries, request.edns.as_ref().map(|_| &edns));
+    let mut response = Message::response(request.metadata.id, request.metadata.op_code);
+    response.metadata = Metadata::response_from_request(&request.metadata);
+    response.metadata.response_code = found.code;
+    response.metadata.authoritative = matches!(found.code, ResponseCode::NoError | ResponseCode::NXDomain);
+    if response.metadata.authoritative && found.answers.is_empty() {
+        response.authorities.push(zone.soa());
+    }
+    response.queries = request.queries;
+    response.answers = found.answers;
+    response.additionals = found.additionals;
+    if request.edns.is_some() {
+        response.edns.insert(Edns::new()).set_max_payload(UDP_BYTES_MAX);
+    }
     let mut bytes = Vec::with_capacity(UDP_BYTES_MIN.into());
     let mut encoder = BinEncoder::new(&mut bytes);
     // The encoder leaves out the records that do not fit, and marks the answer as truncated.
     encoder.set_max_size(bytes_max);
-    builder.build(metadata, &found.answers, [], &soa, &found.additionals).destructive_emit(&mut encoder).ok()?;
+    response.emit(&mut encoder).ok()?;
     let len = encoder.offset();
     bytes.truncate(len);
     Some(bytes)

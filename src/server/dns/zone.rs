@@ -7,9 +7,9 @@ use std::str::FromStr;
 
 use folkmoot_fleet::services::ServiceError;
 use folkmoot_node::Instances;
-use hickory_server::proto::op::{Query, ResponseCode};
-use hickory_server::proto::rr::rdata::{CNAME, SOA, SRV};
-use hickory_server::proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use hickory_proto::op::{Query, ResponseCode};
+use hickory_proto::rr::rdata::{CNAME, SOA, SRV};
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use rand::seq::SliceRandom;
 
 use crate::consul::DATACENTER;
