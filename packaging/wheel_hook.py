@@ -31,7 +31,7 @@ class ProgramHook(BuildHookInterface):  # type: ignore[type-arg]
         self._scratch.cleanup()
 
     def _build(self) -> Path:
-        command = ["cargo", "build", "--release", "--locked", "--features", "s3"]
+        command = ["cargo", "build", "--release", "--locked", "--features", "production"]
         subprocess.run(command, cwd=self.root, env=os.environ | {"MACOSX_DEPLOYMENT_TARGET": MACOS}, check=True)
         return Path(self.root, os.getenv("CARGO_TARGET_DIR", "target"), "release/folkmoot")
 

@@ -64,6 +64,7 @@
 //! | `server` | the module `server`: the HTTP API of your node |
 //! | `sim` | the module `sim`: the deterministic simulator |
 //! | `s3`, `quic` | checkpoints in S3; links over QUIC |
+//! | `production` | the program as the packages have it, with jemalloc and `s3`. A library has no use for it |
 //! | `cli` | the program `folkmoot`. This is the default, so set `default-features = false` in a library |
 
 #![warn(missing_docs, unreachable_pub)]

@@ -53,7 +53,7 @@ jobs:
       - run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
       - name: Build
         run: |
-          cargo build --profile dist --locked --features s3
+          cargo build --profile dist --locked --features production
           FOLKMOOT_PROGRAM=$PWD/target/dist/folkmoot python -m pip wheel --no-deps --wheel-dir target/packages .
           version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
           strip target/dist/folkmoot

@@ -1,4 +1,4 @@
-//! The allocator of the program, the benchmarks and the long searches. `use folkmoot_allocator as _;` installs it.
+//! The allocator of the benchmarks, and of the program with the feature `production`. Using this crate installs it.
 //!
 //! It is a crate of its own, so that every profile can optimize it. Without optimization, the calls into jemalloc took
 //! a quarter of the time of a node that checks rules.

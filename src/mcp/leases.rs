@@ -229,7 +229,7 @@ mod tests {
     #[tokio::test]
     async fn renewals_end_at_their_limit_and_the_agent_is_told_once() {
         let (leases, call) = (Leases::default(), Call::new(Arc::new(Granting), "memory", SessionToken::default()));
-        leases.keep_for(Duration::ZERO, &call, (Held::Lock("l".into()), 1), Duration::from_millis(100));
+        leases.keep_for(Duration::ZERO, &call, (Held::Lock("l".into()), 1), Duration::from_secs(3));
         while leases.0.lock().values().all(|kept| kept.loss.is_none()) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

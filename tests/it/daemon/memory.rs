@@ -25,6 +25,7 @@ pub async fn load(http: &Http, numbers: Range<usize>) {
 
 /// The settings come from a variable of the build. If a new version of jemalloc ignored them, nothing else would fail.
 #[test]
+#[ignore = "needs the feature production"]
 fn the_allocator_has_our_settings() {
     let output = program().arg("version").env("_RJEM_MALLOC_CONF", "confirm_conf:true").output().unwrap();
     let said = String::from_utf8(output.stderr).unwrap();

@@ -214,7 +214,7 @@ async fn kill_9_while_a_checkpoint_is_written_leaves_the_earlier_ones_usable() {
 async fn a_build_without_s3_says_so() {
     let cluster = Cluster::empty().await;
     for flag in ["--checkpoint-to=s3://bucket/a", "--restore=s3://bucket/a"] {
-        assert!(cluster.next("sled").with(flag).refused().await.failed(2).contains("--features s3"));
+        assert!(cluster.next("sled").with(flag).refused().await.failed(2).contains("--features production"));
     }
 }
 

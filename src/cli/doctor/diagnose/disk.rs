@@ -92,7 +92,7 @@ pub fn checkpoints(settings: &NodeSettings, files: &Files, is_read_only: bool) -
     match &files.checkpoint_mount {
         None if !(cfg!(feature = "s3") && place.starts_with("s3://")) => check.failure(
             format!("this program cannot write checkpoints to {place}"),
-            "Set checkpoint_to to a directory. For s3://BUCKET/PREFIX, build the program with `--features s3`",
+            "Set checkpoint_to to a directory. For s3://BUCKET/PREFIX, build with `--features production`",
         ),
         _ if is_read_only => check.failure(
             format!("{place} is read-only for the node, so it writes no checkpoints"),

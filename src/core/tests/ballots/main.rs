@@ -7,7 +7,6 @@ mod reconfiguration;
 mod sweep;
 mod walk;
 
-use folkmoot_allocator as _;
 use folkmoot_core::clock::{Incarnation, NodeId, ReplicaId};
 use folkmoot_core::engine::paxos::{Applied, Change, StoreId, Voter};
 

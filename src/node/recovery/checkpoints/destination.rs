@@ -66,9 +66,9 @@ impl Destination {
             #[cfg(feature = "s3")]
             Some(("s3", rest)) => super::s3::Bucket::new(rest).map(Storage::S3).map_err(|cause| wrong(&cause)),
             #[cfg(not(feature = "s3"))]
-            Some(("s3", _)) => {
-                Err(wrong("this program was built without S3; build it with `cargo build --release --features s3`"))
-            }
+            Some(("s3", _)) => Err(wrong(
+                "this build has no S3; build the program with `--features production`, or the library with `s3`",
+            )),
             Some(_) => Err(wrong("give a path, or a URL of the form s3://BUCKET/PREFIX")),
         };
         Ok(Self { storage: storage?, keys: CheckpointKeys::default() })
