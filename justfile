@@ -2,8 +2,8 @@
 
 set shell := ["bash", "-cu"]
 
-# Runs integration tests, also the ignored ones, with the tools of `just install`.
-it := "source .ci/env && cargo test --locked --profile checked --test it -- --include-ignored --nocapture"
+# The optimized build of the deep tests.
+checked := "--locked --profile checked --workspace --features production"
 with_consul := "source .ci/env && PATH=$CI_TOOLS/consul/bin:$PATH python3 -B"
 
 default:
@@ -13,7 +13,11 @@ default:
 check *steps:
     .ci/run {{steps}}
 
-# Install the tools that the ignored tests need. Uses sudo for missing system packages.
+# Run the slow tests, or only some areas: `just deep simulator storage`. Needs `just install deep`.
+deep *areas:
+    .ci/deep {{areas}}
+
+# Install the tools of `just check`, or with `deep` those of `just deep`. Uses sudo for missing system packages.
 install *parts:
     .ci/install {{parts}}
 
@@ -21,14 +25,14 @@ install *parts:
 test *words:
     cargo test --locked {{words}}
 
-# Like `test`, with the slow tests and those that need tools, as in CI. Needs `just install`.
-test-all *words:
-    source .ci/env && cargo test --locked --profile checked -- --include-ignored $(.ci/skips) {{words}}
+# Run the ignored tests of real processes that have this word in their name. Needs the tools of `just install`.
+test-ignored word:
+    source .ci/env && cargo test --locked --test it -- --ignored $(.ci/skips) {{word}}
 
 # Run the tests that measure time. Needs `just install` and an idle machine.
 timed:
     cargo test --locked --release -p folkmoot-fleet --test knowledge -- --ignored --nocapture --test-threads 1
-    {{it}} a_large_fleet_does_not_block_the_browser
+    source .ci/env && cargo test {{checked}} --test it -- --ignored --nocapture a_large_fleet_does_not_block_the_browser
 
 # Check the workspace for macOS, and run its code on Linux. Needs micromamba, or the target aarch64-apple-darwin.
 mac:
@@ -36,19 +40,19 @@ mac:
 
 # Run a benchmark: `just bench sustained`. `just bench --help` lists them. Needs an idle machine.
 bench *args:
-    cargo run --profile dist --bin folkmoot-bench -- {{args}}
+    cargo run --profile dist -p folkmoot-bench -- {{args}}
 
 # Measure the main figures, each beside its goal. Needs an idle machine.
 headline out="docs/internals":
-    cargo run --profile dist --bin folkmoot-bench -- headline --out {{out}}
+    cargo run --profile dist -p folkmoot-bench -- headline --out {{out}}
 
-# Count the instructions and allocations of the hot paths, and store them as the baseline for CI. Needs valgrind.
+# Count the instructions and allocations of the hot paths, and store them as the baseline. Needs valgrind.
 instructions-baseline:
-    FOLKMOOT_INSTRUCTIONS=write cargo test --locked --profile checked --test instructions -- --ignored no_hot_path
+    FOLKMOOT_INSTRUCTIONS=write cargo test {{checked}} --test instructions -- --ignored no_hot_path
 
 # Run the simulator: `just sim run simulations`.
 sim *args:
-    cargo run --release -- sim {{args}}
+    cargo run --release --features production -- sim {{args}}
 
 # Plant each bug of src/core/engine/hooks.rs. The simulator must find it. Writes simulations/MUTANTS.md.
 mutants *args:
@@ -57,18 +61,18 @@ mutants *args:
 # Compare the core with the reference model, in all pairs of concurrent writes and in random programs.
 merges programs="1000000" seed="1":
     FOLKMOOT_PROGRAMS={{programs}} FOLKMOOT_SEED={{seed}} \
-        cargo test --locked --profile checked --test laws -- --ignored --nocapture
+        cargo test {{checked}} --test laws -- --ignored --nocapture
 
 # Run scenarios with real processes. Most of them drop packets, which needs root.
 lab *args:
-    cargo build --release
+    cargo build --release --features production
     for scenario in simulations/split-brain-heals.toml simulations/networks-of-all-shapes.toml simulations/restored-disk.toml \
         simulations/hosts-behind-nat.toml simulations/thin-links-decide.toml simulations/chaos/*.toml; do \
-        cargo run --release -- chaos "$scenario" {{args}} || exit 1; done
+        cargo run --release --features production -- chaos "$scenario" {{args}} || exit 1; done
 
 # Run 60 real nodes for an hour, with faults. `traces` has the files of the openb trace. Needs root and an idle machine.
 trial traces out="target/trial" *args:
-    cargo run --release --bin folkmoot-bench -- trial --workers {{traces}}/openb_nodes.csv \
+    cargo run --release -p folkmoot-bench -- trial --workers {{traces}}/openb_nodes.csv \
         --tasks {{traces}}/openb_pods.csv --out {{out}} {{args}}
 
 # Fuzz a decoder: message, conversation, store, page, scenario or body. Needs a C++ compiler for libFuzzer. The flags are
@@ -88,22 +92,11 @@ fuzz-api venv="target/schemathesis":
     {{venv}}/bin/python tests/fuzz/api.py "${CARGO_TARGET_DIR:-target}/checked/folkmoot"
 
 # Install real proxies, monitors and Consul, and test service discovery with them. Needs root and micromamba.
-discovery: (install "debian" "servers" "python" "consul")
+discovery: (install "debian" "system" "servers" "python" "consul")
     cargo build --locked --profile checked
     {{with_consul}} tests/discovery/clients.py target/checked/folkmoot
     {{with_consul}} tests/discovery/compare.py target/checked/folkmoot
     {{with_consul}} tests/discovery/proxies.py target/checked/folkmoot haproxy nginx http_sd traefik consul_sd
-
-# Upgrade a working cluster host by host, from the version of this commit. The default is 0.3.0.
-upgrade commit="47bd2562":
-    #!/usr/bin/env bash
-    set -euo pipefail
-    previous=$(realpath -m "${CARGO_TARGET_DIR:-target}/previous")
-    rm -rf "$previous/source" && mkdir -p "$previous/source"
-    git archive {{commit}} | tar -xm -C "$previous/source"
-    (cd "$previous/source" && cargo build --locked --bin folkmoot --target-dir "$previous")
-    export FOLKMOOT_PREVIOUS=$previous/debug/folkmoot
-    {{it}} compatibility::upgrade
 
 # Record the fixtures of a new version. See "Change a format" in CONTRIBUTING.md.
 fixtures:
@@ -118,7 +111,7 @@ package *kinds:
 package-test:
     packaging/test
 
-# Before a release: everything of `just check`, and the tests that it leaves out.
-release-check: check mac timed fuzz-api merges
-    .ci/run features rustdoc readme quic s3
+# Before a release: both sets of tests, and the checks that they leave out.
+release-check: check (install "deep") deep mac timed fuzz-api merges
+    .ci/run features rustdoc quic
     cargo run --locked --profile checked -- sim mutants

@@ -12,7 +12,7 @@
 //! lets a long command go on after one of its parts has failed. The results become a table of `measurement`s, or a
 //! `page` with `plot`s.
 //!
-//! Nothing here times the hot paths of the core, because CI counts their instructions: see
+//! Nothing here times the hot paths of the core, because tests count their instructions: see
 //! `docs/internals/performance.md`.
 
 mod client;

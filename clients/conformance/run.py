@@ -1,6 +1,6 @@
 """Checks the clients against three real nodes: first in fixed scenes, and then under random faults.
 
-`just test-all all_clients` runs this script. It needs the packages that `.ci/install python npm` installs.
+`just test-ignored all_clients` runs this script. It needs the packages that `.ci/install python npm` installs.
 """
 
 import argparse

@@ -17,7 +17,9 @@ use folkmoot_sim::{Finding, HookChoice, Plan, RunOptions, Scenario, run};
 
 /// The minimum time limit for agreement when nodes miss live batches. It overrides a shorter `within` in the scenario.
 const MISSED_WITHIN_MS: u64 = 5_000;
-/// CI runs ten seeds of each scenario: this many as they are, and then `RARE_SEEDS` with rare paths taken often.
+/// CI runs this many seeds of each scenario.
+const FIRST_SEEDS: u64 = 3;
+/// The deep tests run ten seeds of each scenario: this many as they are, and `RARE_SEEDS` with frequent rare paths.
 const SEEDS: u64 = 6;
 const RARE_SEEDS: u64 = 4;
 /// The maximum number of seeds. The test runs more than `SEEDS` seeds only while some probe has not been reached.
@@ -85,6 +87,16 @@ fn with(mutant: Mutant) -> RunOptions {
 #[test]
 fn the_broadest_scenarios_pass_with_one_seed() {
     for_each(&["whole-node", "everything-at-once", "split-brain-heals"], |name| _ = passed(name, 1));
+}
+
+#[test]
+#[ignore = "slow: needs an optimized build"]
+fn the_first_seeds_of_each_scenario_pass() {
+    for_each(&SCENARIOS, |scenario| {
+        for seed in 1..=FIRST_SEEDS {
+            passed(&scenario.name, seed);
+        }
+    });
 }
 
 #[test]

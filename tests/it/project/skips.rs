@@ -1,26 +1,36 @@
-//! A test that cannot run everywhere has `#[ignore = "needs …"]`. CI runs it, unless `.ci/skips.txt` lists it.
+//! A test that cannot run everywhere has `#[ignore = "needs …"]`. `.ci/run` or `.ci/deep` runs it, unless
+//! `.ci/skips.txt` lists it.
+
+use std::collections::BTreeSet;
+use std::path::Path;
 
 use crate::harness::files::project_texts;
 
-/// The name of each test, and its attributes.
+/// The name of each test of the project, and its attributes.
 fn tests() -> Vec<(String, String)> {
     let mut tests = Vec::new();
     for (_, text) in project_texts().iter().filter(|(path, _)| path.ends_with(".rs")) {
-        let mut attributes = String::new();
-        for line in text.lines().map(str::trim) {
-            if line.starts_with("#[") {
-                attributes += line;
-                continue;
-            }
-            let attributes = std::mem::take(&mut attributes);
-            if let Some((_, rest)) = line.split_once("fn ")
-                && (attributes.contains("#[test]") || attributes.contains("#[tokio::test"))
-            {
-                tests.push((rest.split('(').next().unwrap().to_owned(), attributes));
-            }
-        }
+        tests.extend(tests_in(text));
     }
     assert!(tests.len() > 500, "found only {} tests", tests.len());
+    tests
+}
+
+fn tests_in(source: &str) -> Vec<(String, String)> {
+    let mut tests = Vec::new();
+    let mut attributes = String::new();
+    for line in source.lines().map(str::trim) {
+        if line.starts_with("#[") {
+            attributes += line;
+            continue;
+        }
+        let attributes = std::mem::take(&mut attributes);
+        if let Some((_, rest)) = line.split_once("fn ")
+            && (attributes.contains("#[test]") || attributes.contains("#[tokio::test"))
+        {
+            tests.push((rest.split('(').next().unwrap().to_owned(), attributes));
+        }
+    }
     tests
 }
 
@@ -45,6 +55,36 @@ fn each_ignored_test_says_why_and_is_listed_if_it_needs_root() {
         assert!(!attributes.contains("#[ignore]"), "say why `{name}` is ignored");
         let is_listed = listed().any(|entry| entry == name);
         assert!(is_listed || !attributes.contains("needs root"), "add `{name}` to .ci/skips.txt");
+    }
+}
+
+/// `.ci/deep` finds the folders of `tests/it` by itself, but it has to name each other program of tests.
+#[test]
+fn the_deep_tests_include_each_program_that_has_ignored_tests() {
+    let deep = include_str!("../../../.ci/deep");
+    let mut programs = BTreeSet::new();
+    for (path, text) in project_texts().iter().filter(|(path, _)| path.ends_with(".rs")) {
+        let Some((package, rest)) = path.split_once("/tests/") else { continue };
+        let is_package = Path::new(env!("CARGO_MANIFEST_DIR")).join(package).join("Cargo.toml").exists();
+        let is_listed = |name: &str| listed().any(|entry| name.contains(entry));
+        if is_package && tests_in(text).iter().any(|(name, it)| it.contains("#[ignore") && !is_listed(name)) {
+            programs.extend(rest.split(['/', '.']).next().map(str::to_owned));
+        }
+    }
+    assert!(programs.contains("scenarios"), "found only {programs:?}");
+    for program in programs {
+        assert!(deep.contains(&format!("--test {program}")), "add `--test {program}` to an area of .ci/deep");
+    }
+}
+
+#[test]
+fn ci_runs_the_two_commands_of_the_readme_as_they_are_written() {
+    let block = include_str!("../../../README.md").split("```").nth(1).unwrap();
+    let commands = Vec::from_iter(block.lines().skip(1).filter_map(|line| line.split(" #").next()).map(str::trim));
+    assert_eq!(commands.len(), 2, "{block}");
+    for command in commands {
+        let is_run = include_str!("../../../.ci/run").contains(&format!(" {command}\n"));
+        assert!(is_run, ".ci/run lacks `{command}`");
     }
 }
 

@@ -28,7 +28,7 @@ where
     (true, state)
 }
 
-/// The number of runs. The default is small enough for CI. `FOLKMOOT_LONG=1` makes a hundred times as many.
+/// The number of runs. The default is small enough for `just deep`. `FOLKMOOT_LONG=1` makes a hundred times as many.
 pub fn runs() -> u64 {
     if std::env::var_os("FOLKMOOT_LONG").is_some() { 2_000_000 } else { 20_000 }
 }

@@ -56,7 +56,7 @@ fn no_hot_path_needs_more_instructions_than_its_baseline() {
     );
 }
 
-/// With another compiler, CI leaves the comparison out. So without this test, an upgrade of Rust would turn it off.
+/// With another compiler, the comparison is left out. So without this test, an upgrade of Rust would turn it off.
 #[test]
 fn the_baseline_is_for_the_rust_version_of_the_project() {
     let baseline: Counts = toml::from_str(&fs::read_to_string(BASELINE).unwrap()).unwrap();
@@ -65,7 +65,7 @@ fn the_baseline_is_for_the_rust_version_of_the_project() {
     assert!(is_written || baseline.build.contains(compiler), "run `just instructions-baseline` with {compiler}x");
     assert!(
         is_written || baseline.build.ends_with(", checked"),
-        "CI compares only the counts of the profile `checked`"
+        "`just deep` compares only the counts of the profile `checked`"
     );
 }
 
