@@ -42,8 +42,9 @@ const FIRST_READ_BYTES: usize = 1 << 10;
 /// causes a TCP reset, and the client might lose the answer.
 const LINGER_BYTES_MAX: usize = 64 << 20;
 const LINGER_TIME_MAX: Duration = Duration::from_secs(5);
-/// After a silence of this length, the server assumes that the client has nothing more to send.
-const LINGER_SILENCE_MAX: Duration = Duration::from_millis(100);
+/// After a silence of this length, the server assumes that the client has nothing more to send. A client that still
+/// sends can pause for a second, if its host is busy or if it must repeat a lost packet.
+const LINGER_SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// How often to check the connection of a client that waits for an answer.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -544,14 +545,17 @@ mod tests {
 
     #[tokio::test]
     async fn each_step_of_a_request_has_its_own_deadline() {
+        let start = Instant::now();
         let (_client, stream) = pair().await;
         let activity = Activity::new(&stream);
         let mut guard = Guard::new(stream, activity.clone());
-        let due_in = |guard: &mut Guard| guard.due().saturating_duration_since(Instant::now());
-        let about = |time: Duration| time - Duration::from_secs(1)..=time;
-        assert!(about(IDLE_TIME_MAX).contains(&due_in(&mut guard)));
+        let is_due_in = |guard: &mut Guard, time: Duration| {
+            let due = guard.due();
+            start + time <= due && due <= Instant::now() + time
+        };
+        assert!(is_due_in(&mut guard, IDLE_TIME_MAX));
         activity.on_read();
-        assert!(about(HEAD_TIME_MAX).contains(&due_in(&mut guard)));
+        assert!(is_due_in(&mut guard, HEAD_TIME_MAX));
         let (exchange, much_later) = (activity.begin(Version::HTTP_11), Instant::now() + Duration::from_secs(3_600));
         activity.end_wait(true);
         assert_eq!(guard.look(much_later), None, "a running request has no deadline here");
@@ -561,9 +565,9 @@ mod tests {
         assert!(guard.look(Instant::now() + STALL_TIME_MAX).is_some());
         activity.on_write(false);
         exchange.answer(Some(10 * BYTES_PER_S_MIN), true);
-        assert!(about(ANSWER_TIME_MAX + Duration::from_secs(10)).contains(&due_in(&mut guard)));
+        assert!(is_due_in(&mut guard, ANSWER_TIME_MAX + Duration::from_secs(10)));
         drop(exchange);
-        assert!(about(IDLE_TIME_MAX).contains(&due_in(&mut guard)));
+        assert!(is_due_in(&mut guard, IDLE_TIME_MAX));
     }
 
     #[tokio::test]
