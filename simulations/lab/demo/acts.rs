@@ -113,9 +113,11 @@ pub async fn move_vm(cluster: &Driver) -> Result<Vec<Check>, Error> {
     wait_for_voters(&clients).await?;
     oak.post("/v1/vms/web", json!({ "cpus": 2, "memory_mb": 1024 })).await?;
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
-    let asked = Instant::now();
     let token = run(elm, "elm", Duration::ZERO).await?;
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
+    // On a busy host, the steps above use up much of the lease.
+    let asked = Instant::now();
+    elm.vms().renew(VM, token).await?;
     cluster.apply(&Fault::partition(&[vec![OAK, ASH], vec![ELM]])).await?;
 
     let warned = refused(elm, token).await?;
