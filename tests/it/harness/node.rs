@@ -1,10 +1,12 @@
 //! A node: the flags to start it, and its process while it runs.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use folkmoot_lab::processes::HostNetwork;
@@ -67,18 +69,31 @@ pub struct Node {
 /// Tests use these ports. The system assigns higher ports to outgoing connections, so a higher port may be in use when
 /// a node starts or restarts.
 const PORTS: std::ops::Range<u16> = 10_000..32_000;
-static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
+/// A process reserves this many ports at a time, by listening on the first one. So a second run of the tests cannot
+/// take the port of a node that is about to start, or to restart.
+const BLOCK: u16 = 100;
+static RESERVED: Mutex<BTreeMap<u16, TcpListener>> = Mutex::new(BTreeMap::new());
+static NEXT_PORT: AtomicUsize = AtomicUsize::new(0);
 
 /// A port that is free. Each call returns another one.
 pub fn free_port() -> u16 {
-    let of_process = (std::process::id() % 200) as u16 * 100;
+    let of_process = std::process::id() as usize * usize::from(BLOCK);
     loop {
-        let port =
-            PORTS.start + of_process.wrapping_add(NEXT_PORT.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        let offset = (of_process + NEXT_PORT.fetch_add(1, Ordering::Relaxed)) % PORTS.len();
+        let port = PORTS.start + offset as u16;
+        if reserve_block(port - port % BLOCK) && TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return port;
         }
     }
+}
+
+/// Returns false if another process has the block that begins with this port.
+fn reserve_block(first: u16) -> bool {
+    let mut reserved = RESERVED.lock().unwrap();
+    if let Ok(listener) = TcpListener::bind(("127.0.0.1", first)) {
+        reserved.insert(first, listener);
+    }
+    reserved.contains_key(&first)
 }
 
 impl Launch {
