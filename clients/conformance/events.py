@@ -157,7 +157,7 @@ async def full_node(cluster: Cluster, clients: list[Driver]) -> None:
         await node.stop()
 
 
-async def long_outage(cluster: Cluster, client: Driver) -> None:
+async def long_outage(cluster: Cluster, client: Driver, is_timed: bool) -> None:
     """With the default pauses, all goes on soon after an outage. A task that ended meanwhile does not run again."""
     node, name = cluster.nodes[0], f"outage-{client.name}"
     await client.open(first_ms=None, max_ms=None)
@@ -176,10 +176,11 @@ async def long_outage(cluster: Cluster, client: Driver) -> None:
     back = time.monotonic()
     expect([(await client.result(it)).get("ok", "failed") for it in waiting[1:]], ["got", "returned"], client.name)
     await view.reaches({"a": {"version": 1}})
-    # The longest pause is 2 s, and the result needs two of them. The rest is for a busy machine.
-    assert time.monotonic() - back < 10, f"{client.name} went on only after {time.monotonic() - back:.0f} s"
+    if is_timed:
+        # The longest pause is 2 s, and the result needs two of them.
+        assert time.monotonic() - back < 10, f"{client.name} went on only after {time.monotonic() - back:.0f} s"
     await reaches(node, f"/v1/tasks/{id}", attempt=1)
     await client.ok("close")
 
 
-OF_ONE_CLIENT = [cancellations, orderly_stops, results, workers_and_vms, long_outage]
+OF_ONE_CLIENT = [cancellations, orderly_stops, results, workers_and_vms]

@@ -33,6 +33,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1, help="chooses the faults")
     parser.add_argument("--clients", default="python,blocking,typescript", help="the clients to check, besides Rust")
     parser.add_argument("--rust", metavar="COMMAND", help="the command of the Rust adapter")
+    parser.add_argument("--timed", action="store_true", help="also check times, which needs an idle machine")
     return parser.parse_args()
 
 
@@ -59,6 +60,7 @@ async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitSta
     async def play(client: Driver) -> None:
         for scene in scenes.OF_ONE_CLIENT + together.OF_ONE_CLIENT + events.OF_ONE_CLIENT:
             await scene(cluster, client)
+        await events.long_outage(cluster, client, args.timed)
 
     await asyncio.gather(manual.check(cluster, found), *map(play, clients))
     await scenes.conflicts(cluster, [client for client in clients if client.name != "rust"])

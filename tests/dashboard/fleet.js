@@ -144,7 +144,7 @@ export async function fill([first, , third], note = 'serves the shop') {
   });
   await ask(first, 'POST', 'vms/web', { cpus: 2, memory_mb: 2048 });
   await ask(first, 'POST', 'tasks/compile', { queue: 'builds' });
-  await ask(first, 'POST', 'locks/deploy', { holder: 'deployer', lease_ms: 60_000 });
+  await ask(first, 'POST', 'locks/deploy', { holder: 'deployer', lease_ms: 3_600_000 });
   await ask(first, 'PUT', 'services/database', { check: { tcp: new URL(first.api).host } });
   await ask(first, 'POST', 'checkpoints', { full: true });
   await until('node-3 has the document', () => ask(third, 'GET', 'docs/apps/web'));

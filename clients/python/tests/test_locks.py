@@ -40,9 +40,9 @@ def test_the_holder_keeps_the_lock_for_longer_than_one_lease(nodes: list[str]) -
 
             async def hold(_: int) -> None:
                 with pytest.raises(Refused, match="held"):
-                    await client.lock("kept").run(same, wait=2.5)
+                    await client.lock("kept").run(same, wait=5)
 
-            await client.lock("kept").run(hold, lease=2)
+            await client.lock("kept").run(hold, lease=4)
 
     asyncio.run(main())
 
@@ -76,11 +76,11 @@ def test_a_cancelled_holder_keeps_the_lock_during_its_cleanup(nodes: list[str]) 
                     await asyncio.Event().wait()
                 finally:
                     try:
-                        await client.lock("cleaned").run(same, wait=2.5)
+                        await client.lock("cleaned").run(same, wait=5)
                     except Refused as error:
                         refusals.append(error.code)
 
-            holder = asyncio.create_task(client.lock("cleaned").run(hold, lease=2))
+            holder = asyncio.create_task(client.lock("cleaned").run(hold, lease=4))
             await started.wait()
             holder.cancel()
             await asyncio.wait([holder])

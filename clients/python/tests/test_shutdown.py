@@ -1,9 +1,10 @@
-"""A function keeps its lease during its cleanup while the program stops. The node is a fake."""
+"""A function keeps its lease during its cleanup while the program stops. The node and the clock are fakes."""
 
 import asyncio
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
@@ -14,7 +15,9 @@ from folkmoot import AsyncClient, LockLost, OutcomeUnknown, Unavailable, cache, 
 from folkmoot.nodes import Nodes
 from folkmoot.request import Answer, Request
 
-LEASE = 0.9
+LEASE = 600
+# This time limit, in seconds, only guards against a hang.
+HANG = 20
 URL = "http://127.0.0.1:1"
 kinds = pytest.mark.parametrize("kind", ["lock", "task", "cache"])
 
@@ -24,6 +27,9 @@ class Node:
         self.requests = list[str]()
         self.started, self.cleaning, self.renewed = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self.is_clean, self.interruptions = False, 0
+        # The clock of the leases moves only if a test moves it.
+        self.now = 0.0
+        self.may_end = True
 
     async def send(self, nodes: Nodes, request: Request) -> Answer:
         if nodes.closed:
@@ -45,8 +51,9 @@ class Node:
         finally:
             self.cleaning.set()
             self.renewed.clear()
-            deadline = leases.now() + 3 * LEASE
-            while not self.renewed.is_set() and leases.now() < deadline:
+            self.now += LEASE / 2
+            deadline = time.monotonic() + HANG
+            while not (self.renewed.is_set() and self.may_end) and time.monotonic() < deadline:
                 try:
                     await asyncio.sleep(0.01)
                 except asyncio.CancelledError:
@@ -65,7 +72,9 @@ class Node:
 def node(monkeypatch: pytest.MonkeyPatch) -> Node:
     node = Node()
     monkeypatch.setattr(Nodes, "send", lambda nodes, _, request, *args, **options: node.send(nodes, request))
-    monkeypatch.setattr(cache, "LEASE", LEASE)
+    monkeypatch.setattr(leases, "now", lambda: node.now)
+    # The cache renews its lease by a timer, and does not watch its end.
+    monkeypatch.setattr(cache, "LEASE", 0.3)
     return node
 
 
@@ -111,12 +120,14 @@ def test_the_end_of_the_block_cancels_the_handler_and_waits_for_it(node: Node, k
 @kinds
 def test_a_cleanup_that_outlasts_the_wait_keeps_the_client_open(node: Node, kind: str) -> None:
     client = AsyncClient(URL, timeout=0.01)
+    node.may_end = False
 
     async def main() -> asyncio.Task[None]:
         async with client:
             holder = asyncio.create_task(node.hold(client, kind))
             await node.started.wait()
         assert not holder.done()
+        node.may_end = True
         return holder
 
     asyncio.run(main())
@@ -209,6 +220,8 @@ def test_a_stop_does_not_interrupt_the_cleanup_of_a_cancelled_task(node: Node, m
     async def main() -> None:
         async with AsyncClient(URL) as client:
             worker = asyncio.create_task(node.hold(client, "task"))
+            await node.started.wait()
+            node.now += LEASE / 2
             await node.cleaning.wait()
             worker.cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -242,7 +255,7 @@ def test_a_cleanup_can_write_although_the_program_has_cancelled_another_write(
                 try:
                     await asyncio.Event().wait()
                 finally:
-                    async with asyncio.timeout(3 * LEASE):
+                    async with asyncio.timeout(HANG):
                         await asyncio.gather(second, client.delete("c/cleanup"))
                     node.is_clean = first.exception() is None
 
@@ -272,7 +285,7 @@ def test_a_task_that_keeps_writing_does_not_block_the_end(node: Node, monkeypatc
                     await client.delete("c/a")
 
     async def main() -> None:
-        async with asyncio.timeout(3 * LEASE):
+        async with asyncio.timeout(HANG):
             async with AsyncClient(URL) as client:
                 writer = asyncio.create_task(keep_writing(client))
                 await node.started.wait()

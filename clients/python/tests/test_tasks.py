@@ -54,10 +54,10 @@ def test_a_cancelled_worker_keeps_its_task_during_the_cleanup(nodes: list[str]) 
                     started.set()
                     await asyncio.Event().wait()
                 finally:
-                    stolen.append(await queue.claim(wait=6))
+                    stolen.append(await queue.claim(wait=8))
 
             await queue.push(1)
-            worker = asyncio.create_task(queue.work(handle, lease=2))
+            worker = asyncio.create_task(queue.work(handle, lease=4))
             await started.wait()
             worker.cancel()
             await asyncio.wait([worker])

@@ -29,11 +29,22 @@ use crate::harness::{Cluster, program};
 #[ignore = "needs Python, Node and the packages of .ci/install"]
 async fn all_clients_lose_and_repeat_nothing_while_connections_and_nodes_fail() {
     let _room = Cluster::busy().await;
+    run_script(&[]);
+}
+
+#[tokio::test]
+#[ignore = "deep timed: it measures the clients, and needs Python, Node and the packages of .ci/install"]
+async fn each_client_goes_on_within_ten_seconds_of_a_long_outage() {
+    let _room = Cluster::start_alone(0).await;
+    run_script(&["--timed"]);
+}
+
+fn run_script(flags: &[&str]) {
     let adapter =
         format!("'{}' --ignored --exact clients::conformance::adapter", std::env::current_exe().unwrap().display());
     let mut script = Command::new("python3");
     script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/conformance/run.py"));
-    script.arg(program().get_program()).args(["--rust", &adapter]);
+    script.arg(program().get_program()).args(["--rust", &adapter]).args(flags);
     for (variable, flag) in [("FOLKMOOT_FAULTS", "--faults"), ("FOLKMOOT_SEED", "--seed")] {
         script.args(std::env::var(variable).map(|value| format!("{flag}={value}")));
     }
