@@ -59,7 +59,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// Does all tasks of the queue. The second attempt of the first task fails, and the third one succeeds.
 async fn work(queue: &Queue, tasks: &Tasks, outbox: &mut Outbox) -> Result<usize, Box<dyn std::error::Error>> {
     let mut done = 0;
-    while let Some(claim) = queue.claim("oak", Duration::from_secs(30), Duration::from_secs(3)).await? {
+    while let Some(claim) = queue.claim("oak", Duration::from_secs(30), Duration::from_secs(30)).await? {
         let (id, token) = (claim.task.id.clone(), claim.grant.token);
         // `keep` renews the lease during long work, and reports when the work has to stop.
         let kept = tasks.keep(&claim);

@@ -38,7 +38,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Ash is paused, so nobody renews the lease.
     drop(kept);
 
-    let oak = vms.run("web", "oak", lease, Duration::from_secs(10)).await?;
+    let oak = vms.run("web", "oak", Duration::from_secs(6), Duration::from_secs(30)).await?;
     let mut kept = vms.keep(&oak);
     disk.write(&oak)?;
     println!("oak runs the VM with the token {}, after the lease of ash has run out", oak.grant.token);

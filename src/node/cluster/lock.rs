@@ -342,11 +342,19 @@ mod tests {
     #[tokio::test]
     async fn a_guard_renews_its_lock_and_reports_the_loss_after_a_release() {
         let node = Node::builder().start().await.unwrap();
-        let (lock, lease) = (node.lock("l"), Duration::from_millis(300));
+        let lock = node.lock("l");
+        let lease = Duration::from_secs(600);
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
-        let mut kept = lock.keep(&grant, lease);
-        // Bob waits for longer than the lease.
-        let refused = lock.acquire("bob", lease, Duration::from_millis(900)).await.unwrap_err();
+        // A guard renews when two thirds of the given length are left. So this one renews every 100 ms, although a
+        // late renewal cannot lose the lock.
+        let mut kept = lock.keep(&grant, (lease - Duration::from_millis(100)) * 3 / 2);
+        let renewed = async {
+            while leases::read_lock(node.data(), "l").await.unwrap().held.unwrap().renewal < 3 {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(lease / 10, renewed).await.expect("three renewals");
+        let refused = lock.acquire("bob", lease, Duration::ZERO).await.unwrap_err();
         assert!(matches!(refused, LockError::Held { ref holder, .. } if holder == "ada"), "{refused}");
         lock.release(grant.token).await.unwrap();
         assert!(matches!(kept.lost().await, Lost::Taken(LockError::NotHolder { .. })));
@@ -396,7 +404,7 @@ mod tests {
         let (lock, lease) = (node.lock("l"), Duration::from_millis(200));
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
         drop(lock.keep(&grant, lease));
-        let bob = lock.acquire("bob", lease, Duration::from_secs(10)).await.unwrap();
+        let bob = lock.acquire("bob", lease, Duration::from_secs(60)).await.unwrap();
         assert_eq!(bob.token, grant.token + 1);
         node.shutdown().await;
     }

@@ -301,7 +301,7 @@ mod tests {
         let (other, delete) = (node.clone(), DocumentWrite::new(address("7").unwrap(), WriteBody::Delete));
         let deletion = tokio::spawn(async move { other.write(vec![delete], Durability::Memory).await });
         tokio::task::yield_now().await;
-        node.vms().run("7", "ash", LEASE, Duration::ZERO).await.unwrap();
+        node.vms().run("7", "ash", LONG, Duration::ZERO).await.unwrap();
         drop(turn);
         let refused = deletion.await.unwrap().unwrap_err();
         assert!(matches!(refused, WriteError::Runs { .. }), "{refused}");
@@ -317,20 +317,20 @@ mod tests {
         for (id, memory_mb) in [("7", 512), ("8", 100)] {
             vms.create(id, &VmSpec { cpus: 1, memory_mb, ..VmSpec::default() }).await.unwrap();
         }
-        let run = vms.run("7", "ash", Duration::from_secs(9), Duration::ZERO).await.unwrap();
-        assert!(matches!(vms.run("7", "ash", LEASE, Duration::ZERO).await, Err(VmError::Runs { .. })));
-        let refused = vms.run("8", "ash", LEASE, Duration::ZERO).await.unwrap_err();
+        let run = vms.run("7", "ash", LONG, Duration::ZERO).await.unwrap();
+        assert!(matches!(vms.run("7", "ash", LONG, Duration::ZERO).await, Err(VmError::Runs { .. })));
+        let refused = vms.run("8", "ash", LONG, Duration::ZERO).await.unwrap_err();
         assert!(refused.to_string().contains("needs 100 more of `memory_mb`, but only 88 are free"), "{refused}");
         assert_eq!(capacity.read("ash").unwrap().placements().0.len(), 1, "a running VM keeps its capacity");
         vms.stop("7", "ash", run.grant.token).await.unwrap();
-        let again = vms.run("7", "ash", Duration::from_secs(9), Duration::ZERO).await.unwrap();
+        let again = vms.run("7", "ash", LONG, Duration::ZERO).await.unwrap();
         for (worker, token) in [("ash", run.grant.token), ("oak", again.grant.token), ("oak", run.grant.token)] {
             let refused = vms.stop("7", worker, token).await.unwrap_err();
             assert!(matches!(refused, VmError::NotRunBy { .. }), "{worker}: {refused}");
         }
         assert_eq!(capacity.read("ash").unwrap().placements().0.len(), 1, "a wrong token frees no capacity");
         vms.stop("7", "ash", again.grant.token).await.unwrap();
-        vms.run("8", "ash", LEASE, Duration::ZERO).await.unwrap();
+        vms.run("8", "ash", LONG, Duration::ZERO).await.unwrap();
         assert_eq!(capacity.read("ash").unwrap().placements().0[0].thing, "vms/8");
         node.shutdown().await;
     }

@@ -104,7 +104,7 @@ async fn a_document_that_is_created_again_begins_without_decisions() {
 async fn a_quorum_write_to_a_locked_document_needs_the_token() {
     let cluster = cluster(3).await;
     let at = async |args: &[&str]| cluster[1].cli(args).await;
-    let granted = at(&["lock", "acquire", "machines/7", "--holder", "ada", "--lease", "30s"]).await;
+    let granted = at(&["lock", "acquire", "machines/7", "--holder", "ada", "--lease", "10m"]).await;
     assert_eq!(granted.ok(), "1\n");
     let patch = ["patch", "machines/7", r#"{"host":"ash"}"#, "--durability", "quorum"];
     assert!(at(&patch).await.failed(6).contains("`ada` holds the lock"), "exit code 6: another holds it");
@@ -112,7 +112,7 @@ async fn a_quorum_write_to_a_locked_document_needs_the_token() {
     assert_eq!(decided.ok(), "decided by a quorum, version 1\n");
     let read = at(&["get", "machines/7", "--consistency", "quorum"]).await.json();
     assert_eq!(read["host"], "ash");
-    assert_eq!(at(&["lock", "ls"]).await.rows(), "machines/7\tada\t1\t30s\t0\t-\n");
+    assert_eq!(at(&["lock", "ls"]).await.rows(), "machines/7\tada\t1\t600s\t0\t-\n");
     at(&["lock", "release", "machines/7", "--token", "1"]).await.ok();
     assert_eq!(at(&["lock", "ls"]).await.ok(), "");
 }

@@ -57,7 +57,7 @@ async fn a_lock_is_acquired_renewed_awaited_and_released_over_http() {
     // Bob waits in the queue, and gets the lock when it is released. His wait would end long before the lease.
     let waits = tokio::spawn({
         let b = b.clone();
-        async move { acquire(&b, "vm/7", "bob", 10_000, 15_000).await.ok() }
+        async move { acquire(&b, "vm/7", "bob", 600_000, 15_000).await.ok() }
     });
     a.shows("/v1/locks/vm/7", |lock| lock["waiting"] == json!(["bob"])).await;
     release(&a, "vm/7", 1).await.ok();
@@ -67,7 +67,7 @@ async fn a_lock_is_acquired_renewed_awaited_and_released_over_http() {
     assert_eq!(a.get("/v1/locks/vm/7").await.ok()["token"], 2, "a free lock keeps its token");
 
     // A repeated request gets the same grant, at every node.
-    let request = json!({ "holder": "ada", "lease_ms": 10_000, "request": "0123456789abcdef0123456789abcdef" });
+    let request = json!({ "holder": "ada", "lease_ms": 600_000, "request": "0123456789abcdef0123456789abcdef" });
     for http in [&a, &b, &c] {
         assert_eq!(token(&http.ask("POST", "/v1/locks/vm/7", &[], request.clone()).await.ok()), 3);
     }
@@ -164,7 +164,7 @@ async fn the_command_line_acquires_locks_and_reports_refusals_by_exit_code() {
     let cluster = Cluster::start(3).await;
     cluster.voters(3).await;
     let cli = async |node: usize, args: &[&str]| cluster[node].cli(args).await;
-    let acquired = cli(0, &["lock", "acquire", "vm/7", "--holder", "ada", "--lease", "20s"]).await;
+    let acquired = cli(0, &["lock", "acquire", "vm/7", "--holder", "ada", "--lease", "10m"]).await;
     assert_eq!(acquired.ok(), "1\n");
     let held = cli(1, &["lock", "acquire", "vm/7", "--holder", "bob"]).await;
     assert!(held.failed(6).contains("`ada` has the lock") && held.stderr.contains("--holder"), "{held:?}");

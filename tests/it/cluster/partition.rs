@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, stays, until};
+use crate::harness::{Cluster, LIMIT, stays, until};
 
 /// The documented time until all nodes are equal after the network heals. It does not depend on the length of the
 /// partition.
@@ -130,11 +130,20 @@ fn assert_conflict(document: &Value, field: &str, values: &[&str]) {
 
 #[tokio::test]
 async fn a_frozen_node_is_noticed_and_catches_up_when_it_thaws() {
-    let cluster = Cluster::start(3).await;
+    freeze_and_thaw(Cluster::start(3).await, LIMIT).await;
+}
+
+#[tokio::test]
+#[ignore = "deep timed: it checks the documented 3 s"]
+async fn a_frozen_node_is_noticed_within_three_seconds() {
+    freeze_and_thaw(Cluster::start_alone(3).await, NOTICE_MAX).await;
+}
+
+async fn freeze_and_thaw(cluster: Cluster, notice_max: Duration) {
     cluster[2].freeze();
     let start = Instant::now();
     for index in [0, 1] {
-        until("the others say that it cannot be reached", NOTICE_MAX, async || {
+        until("the others say that it cannot be reached", notice_max, async || {
             let view = cluster[index].http.cluster().await;
             match view["partitioned"] == true && view["unreachable"] == json!([cluster[2].id()]) {
                 true => Ok(()),
@@ -155,11 +164,20 @@ async fn a_frozen_node_is_noticed_and_catches_up_when_it_thaws() {
 
 #[tokio::test]
 async fn a_blocked_peer_stays_blocked_until_it_is_let_in() {
-    let cluster = Cluster::start(2).await;
+    block_and_heal(Cluster::start(2).await, LIMIT, LIMIT).await;
+}
+
+#[tokio::test]
+#[ignore = "deep timed: it checks how soon the nodes react"]
+async fn a_block_on_one_side_is_noticed_and_healed_within_seconds() {
+    block_and_heal(Cluster::start_alone(2).await, NOTICE_MAX, HEAL_MAX * 2).await;
+}
+
+async fn block_and_heal(cluster: Cluster, notice_max: Duration, heal_max: Duration) {
     // A block on one side is enough for a partition.
     let block = json!({ "peers": [cluster[1].id()] });
     cluster[0].http.ask("POST", "/v1/chaos/block", &[], block).await.ok();
-    all_say_partitioned(&cluster, true, NOTICE_MAX).await;
+    all_say_partitioned(&cluster, true, notice_max).await;
     cluster[0].http.put("vms/vm-1", json!({})).await.ok();
     stays(Duration::from_secs(2), async || {
         cluster[1].http.get("/v1/docs/vms/vm-1").await.refused(404, "not-found");
@@ -167,6 +185,6 @@ async fn a_blocked_peer_stays_blocked_until_it_is_let_in() {
     })
     .await;
     cluster.heal().await;
-    cluster.agree_within(HEAL_MAX * 2).await;
+    cluster.agree_within(heal_max).await;
     assert_eq!(cluster[1].http.fields("vms/vm-1").await, json!({}));
 }

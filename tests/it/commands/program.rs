@@ -257,8 +257,8 @@ async fn a_simulation_that_is_stopped_sums_up_the_seeds_that_it_ran() {
     command.stdout(std::fs::File::create(&path).unwrap()).stderr(Stdio::null());
     let mut child = Reaped(command.spawn().unwrap());
     let read = || std::fs::read_to_string(&path).unwrap();
-    // Without optimization, one seed takes several seconds of CPU time.
-    let limit = 6 * LIMIT;
+    // Without optimization, one seed takes several seconds of CPU time. All seeds would take weeks.
+    let limit = 30 * LIMIT;
     until("the first seed", limit, async || if read().is_empty() { Err(read()) } else { Ok(()) }).await;
     kill_process(Pid::from_child(&child.0), Signal::INT).unwrap();
     let status = until("the end", limit, async || child.0.try_wait().unwrap().ok_or_else(read)).await;

@@ -16,7 +16,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde_json::{Value, json};
 
 use crate::harness::conflict::{ConflictCluster, EAST, WEST, id, put_text};
-use crate::harness::{Cluster, Launch, Node, eventually, stays};
+use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, stays, until};
 
 const SECRET: &str = "s3cr3t";
 
@@ -71,8 +71,11 @@ async fn firing(node: &Node, expected: &[&str]) -> Value {
         kinds.sort();
         kinds
     };
-    node.http.shows("/v1/alerts", |list| kinds(list) == expected).await;
-    node.http.get("/v1/alerts").await.ok()
+    until(&format!("{expected:?}"), LIMIT, async || {
+        let list = node.http.get("/v1/alerts").await.ok();
+        if kinds(&list) == expected { Ok(list) } else { Err(list.to_string()) }
+    })
+    .await
 }
 
 pub(super) fn read(path: &str) -> String {

@@ -8,7 +8,7 @@ use folkmoot_node::monitoring::alerts::limits::Limit;
 use serde_json::{Value, json};
 
 use super::alerts::{read, with_file};
-use crate::harness::{Cluster, Node, Reaped, eventually, program, until};
+use crate::harness::{Cluster, Node, Reaped, eventually, free_port, program, until};
 
 /// An expensive inspection pauses for 30 s.
 const LIMIT: Duration = Duration::from_secs(90);
@@ -120,7 +120,9 @@ async fn critical_conflicts_fire_among_many_others_and_none_is_dropped_silently(
 #[tokio::test]
 async fn a_service_fires_while_it_is_down() {
     let cluster = start("service_unavailable.for = '0s'", &[]).await;
-    let (node, listener) = (&cluster[0], std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let node = &cluster[0];
+    // Nobody else may get this port while the service is down.
+    let listener = std::net::TcpListener::bind(("127.0.0.1", free_port())).unwrap();
     let address = listener.local_addr().unwrap();
     run(node, &format!("service add good --tcp 127.0.0.1:{}", node.ready.api_port())).await;
     let check = json!({ "tcp": address.to_string() });
@@ -293,6 +295,7 @@ async fn a_rule_checks_each_worker_separately() {
     let rule = "hot = { metric = 'folkmoot_worker_metric', labels.metric = 'heat', by = 'worker', above = 80, \
                 advice = 'Cool it' }";
     let cluster = start(rule, &[]).await;
+    cluster[0].http.keep_workers_alive().await;
     let node = &cluster[0];
     for (worker, heat) in [("a", 70), ("b", 70), ("c", 90), ("d\",x=", 95)] {
         run(node, &format!("worker register {worker}")).await;

@@ -2,11 +2,10 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, Launch, run};
+use crate::harness::{Cluster, LIMIT, Launch, run};
 
 const DENIED: i32 = 6;
 const USAGE: i32 = 2;
@@ -176,7 +175,7 @@ async fn invalid_settings_are_usage_errors() {
         (["run", "--name=a/b"], "not a valid name"),
         (["run", "--frobnicate"], "--frobnicate"),
     ] {
-        let ended = run(&args, Duration::from_secs(10)).await;
+        let ended = run(&args, LIMIT).await;
         assert_mentions(ended.failed(USAGE), &[word]);
         assert_eq!(ended.stdout, "", "{args:?}");
     }

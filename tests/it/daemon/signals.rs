@@ -3,14 +3,11 @@
 
 use std::fs;
 use std::process::Stdio;
-use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::harness::{Cluster, HTTP_TIMEOUT, Http, Launch, free_port, program, until};
-
-const LIMIT: Duration = Duration::from_secs(15);
+use crate::harness::{Cluster, HTTP_TIMEOUT, Http, LIMIT, Launch, free_port, program, until};
 
 async fn logged(node: &crate::harness::Node, words: &str) {
     until(words, LIMIT, async || if node.stderr().contains(words) { Ok(()) } else { Err(node.stderr()) }).await;

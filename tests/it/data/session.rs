@@ -127,8 +127,9 @@ async fn sigterm_is_not_held_up_by_an_open_watch() {
     let mut cluster = Cluster::start(1).await;
     let mut events = Events::open(&cluster[0].http, "/v1/watch", None).await;
     events.next().await;
-    let took = cluster[0].stop().await;
-    assert!(took < Duration::from_secs(5), "{took:?}");
+    cluster[0].stop().await;
+    // The node logs this warning if it has waited in vain for a request to end.
+    assert!(!cluster[0].stderr().contains("requests were still running"), "{}", cluster[0].stderr());
 }
 
 #[tokio::test]

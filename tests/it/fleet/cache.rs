@@ -232,11 +232,11 @@ async fn concurrent_commands_run_once_and_a_failure_is_not_cached() {
     let cluster = Cluster::start(1).await;
     let (node, log) = (&cluster[0], cluster.dir().join("runs"));
     let cached_run = async |script: &str| {
-        node.cli(&["cache", "run", "sh", "--lease", "900ms", "--", "sh", "-c", script, log.to_str().unwrap()]).await
+        node.cli(&["cache", "run", "sh", "--lease", "3s", "--", "sh", "-c", script, log.to_str().unwrap()]).await
     };
     let runs = || std::fs::read_to_string(&log).unwrap().lines().count();
     // The command takes longer than its lease, so it runs once only if the lease is renewed.
-    for ended in join_all((0..4).map(|_| cached_run(r#"echo >> "$0"; sleep 1.2; printf 'a\tb'"#))).await {
+    for ended in join_all((0..4).map(|_| cached_run(r#"echo >> "$0"; sleep 3.5; printf 'a\tb'"#))).await {
         assert_eq!((ended.ok(), ended.stderr.as_str()), ("a\tb", ""));
     }
     assert_eq!(runs(), 1);
@@ -258,6 +258,7 @@ async fn concurrent_commands_run_once_and_a_failure_is_not_cached() {
 #[tokio::test]
 async fn work_is_spread_by_the_fresh_metrics_of_another_node() {
     let cluster = Cluster::start(2).await;
+    cluster[0].http.keep_workers_alive().await;
     let (a, b) = (&cluster[0], &cluster[1].http);
     let publish = async |id: &str, metrics: Value| {
         a.http.post(&format!("/v1/workers/{id}/metrics"), json!({ "metrics": metrics })).await

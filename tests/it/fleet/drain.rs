@@ -20,6 +20,7 @@ async fn status(http: &Http, worker: &str) -> Value {
 #[tokio::test]
 async fn a_drained_worker_gets_no_work_on_any_path_until_it_is_undrained() {
     let cluster = Cluster::voting(1).await;
+    cluster[0].http.keep_workers_alive().await;
     let node = &cluster[0];
     for line in [
         "worker register w",
@@ -85,6 +86,7 @@ async fn a_drain_reaches_a_waiting_claim_and_a_node_that_was_off() {
 #[tokio::test]
 async fn a_drain_waits_for_the_vms_of_a_host_and_the_tasks_of_its_workers() {
     let cluster = Cluster::voting(1).await;
+    cluster[0].http.keep_workers_alive().await;
     let (node, http) = (&cluster[0], &cluster[0].http);
     for line in ["task create t --queue q", "vm create a --cpus 1 --memory-mb 1"] {
         cli(node, line).await.ok();

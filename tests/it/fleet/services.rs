@@ -210,7 +210,8 @@ async fn a_recovery_command_runs_with_a_growing_backoff_and_a_hanging_command_is
     launch.variables.push(("FOLKMOOT_LOG", "info".to_owned()));
     cluster.launch(launch).await;
     let node = &cluster[0];
-    let spec = json!({ "check": { "command": "is-up" }, "interval_ms": 300, "failures": 2, "recover": "restart" });
+    // The interval is also the timeout of a check. A timeout after the repair would cause a fourth recovery.
+    let spec = json!({ "check": { "command": "is-up" }, "interval_ms": 1_000, "failures": 2, "recover": "restart" });
     add(node, "app", spec).await;
     add(node, "hanging", json!({ "check": { "command": "hangs" }, "interval_ms": 300 })).await;
     add(node, "abuse", json!({ "check": { "command": "restart" }, "interval_ms": 200 })).await;
@@ -221,7 +222,7 @@ async fn a_recovery_command_runs_with_a_growing_backoff_and_a_hanging_command_is
     all_show(&cluster, "app", |it| it["health"] == "healthy" && it["breaker"] == "closed").await;
     assert_eq!(lines(&runs), ["app"; 3]);
     let openings = [events(node, "app", "opened").await, events(node, "app", "reopened").await].concat();
-    assert_eq!(openings.iter().map(|event| event["backoff_ms"].clone()).collect::<Vec<_>>(), [300, 600, 1200]);
+    assert_eq!(openings.iter().map(|event| event["backoff_ms"].clone()).collect::<Vec<_>>(), [1_000, 2_000, 4_000]);
     assert_eq!(events(node, "app", "recovery").await.len(), 3);
     all_show(&cluster, "abuse", |it| it["last_check"]["answer"]["outcome"] == "unknown_command").await;
     assert_eq!(events(node, "db2", "recovery").await[0]["answer"]["outcome"], "unknown_command");
@@ -255,7 +256,7 @@ async fn a_check_reaches_only_the_targets_that_the_host_allows() {
     for (n, check) in forbidden.iter().enumerate() {
         add(node, &format!("forbidden-{n}"), json!({ "check": check, "failures": 1 })).await;
     }
-    add(node, "moved", json!({ "check": { "http": moved.url() } })).await;
+    add(node, "moved", json!({ "check": { "http": moved.url() }, "interval_ms": 3_600_000 })).await;
     let by_name = format!("http://localhost:{}/", web.port);
     add(node, "web", json!({ "check": { "http": by_name }, "interval_ms": 200 })).await;
     let closed = format!("http://localhost:{}/", free_port());

@@ -36,7 +36,7 @@ async fn a_task_is_claimed_failed_and_completed_by_another_worker_over_http() {
     a.post("/v1/tasks/t%2Fagents%2Fx", json!({})).await.refused(422, "bad-task");
     a.post("/v1/tasks/none/claim", json!({ "worker": "ash", "lease_ms": 1000 })).await.refused(404, "not-found");
     cluster.agree().await;
-    let claimed = a.post("/v1/tasks/t%2F1/claim", json!({ "worker": "ash", "lease_ms": 20_000 })).await.ok();
+    let claimed = a.post("/v1/tasks/t%2F1/claim", json!({ "worker": "ash", "lease_ms": 600_000 })).await.ok();
     let token = claimed["token"].as_u64().unwrap();
     assert_eq!((&claimed["task"]["state"], &claimed["task"]["payload"]), (&json!("claimed"), &json!({ "to": "ada" })));
     let late = b.post("/v1/tasks/t%2F1/claim", json!({ "worker": "oak", "lease_ms": 1_000 })).await;
@@ -55,7 +55,7 @@ async fn a_task_is_claimed_failed_and_completed_by_another_worker_over_http() {
         (&failed["state"], &failed["attempt"], &failed["error"]),
         (&json!("pending"), &json!(1), &json!("no route"))
     );
-    let again = claim(&a, "elm", 20_000, 5_000).await;
+    let again = claim(&a, "elm", 600_000, 15_000).await;
     assert!(again["token"].as_u64().unwrap() > token, "{again}");
     let report = async |token: &Value, progress: u32| {
         a.post("/v1/tasks/t%2F1/progress", json!({ "token": token, "progress": progress })).await
@@ -119,10 +119,10 @@ async fn the_task_of_a_silent_worker_is_reassigned_and_the_old_token_is_refused(
     let cluster = Cluster::voting(3).await;
     let (a, b) = (&cluster[0].http, &cluster[1].http);
     let id = push(a, json!(1)).await;
-    let lost = claim(a, "ash", 1_000, 5_000).await;
     let began = Instant::now();
+    let lost = claim(a, "ash", 1_000, 15_000).await;
     // Nobody renews the lease, and nobody asks for this task by its id. The voters put it back into the queue.
-    let next = claim(b, "oak", 20_000, 15_000).await;
+    let next = claim(b, "oak", 600_000, 15_000).await;
     assert!(began.elapsed() >= Duration::from_millis(1_000), "{:?}: its lease had not ended", began.elapsed());
     assert_eq!((&next["task"]["id"], &next["task"]["attempt"]), (&json!(id), &json!(2)));
     assert_eq!(next["task"]["error"], "the lease of ash ran out");
@@ -145,7 +145,7 @@ async fn many_workers_at_all_nodes_do_each_task_once() {
         tokio::spawn(async move {
             let mut done = Vec::new();
             loop {
-                let claim = claim(&http, &format!("w{n}"), 20_000, 0).await;
+                let claim = claim(&http, &format!("w{n}"), 600_000, 0).await;
                 let Some(id) = claim["task"]["id"].as_str() else { return done };
                 let end = json!({ "token": claim["token"], "result": n });
                 http.post(&format!("/v1/tasks/{id}/complete"), end).await.ok();
@@ -157,7 +157,7 @@ async fn many_workers_at_all_nodes_do_each_task_once() {
         futures::future::join_all(workers).await.into_iter().flat_map(Result::unwrap).collect();
     // A worker that found no task may have looked before the last tasks reached its node.
     cluster.agree().await;
-    let rest = claim(&cluster[0].http, "last", 20_000, 0).await;
+    let rest = claim(&cluster[0].http, "last", 600_000, 0).await;
     assert_eq!(rest["task"], json!(null), "{rest}");
     let ids: BTreeSet<&String> = done.iter().map(|(id, _)| id).collect();
     assert_eq!((done.len(), ids.len()), (TASKS, TASKS));
@@ -180,7 +180,7 @@ async fn the_minority_can_create_and_cancel_tasks_but_cannot_claim_them() {
     let cancelled = minority.post(&format!("/v1/tasks/{before}/cancel"), json!(null)).await.ok();
     assert_eq!((&cancelled["state"], &cancelled["cancel"]), (&json!("pending"), &json!(true)));
     // The others do not know of this request, and work on the task.
-    let claimed = claim(&cluster[0].http, "ash", 20_000, 0).await;
+    let claimed = claim(&cluster[0].http, "ash", 600_000, 0).await;
     assert_eq!(claimed["task"]["id"], json!(before));
     cluster.heal().await;
     cluster.agree().await;
@@ -189,7 +189,7 @@ async fn the_minority_can_create_and_cancel_tasks_but_cannot_claim_them() {
     assert_eq!(extended["cancel"], true, "its worker is told");
     let gone = json!({ "token": claimed["token"], "cancelled": true });
     assert_eq!(cluster[0].http.ask("DELETE", &path, &[], gone).await.ok()["state"], "cancelled");
-    let next = claim(&cluster[1].http, "oak", 20_000, 5_000).await;
+    let next = claim(&cluster[1].http, "oak", 600_000, 15_000).await;
     assert_eq!(next["task"]["id"], json!(made));
     // If no worker has the task, the voters cancel it once they hear of the request.
     cluster.partition(&[&[0, 1], &[2]]).await;
@@ -214,7 +214,7 @@ async fn every_node_hands_out_tasks_by_priority_even_with_long_ids() {
     }
     cluster.agree().await;
     for (node, wanted) in cluster.nodes.iter().zip(["high", &long, "low"]) {
-        let claimed = claim(&node.http, "ash", 20_000, 0).await;
+        let claimed = claim(&node.http, "ash", 600_000, 0).await;
         assert_eq!(claimed["task"]["id"], wanted);
         let path = format!("/v1/tasks/{wanted}/claim");
         node.http.ask("PUT", &path, &[], json!({ "token": claimed["token"] })).await.ok();
@@ -228,7 +228,7 @@ async fn a_wrong_token_cannot_start_or_complete_a_task() {
     let http = &cluster[0].http;
     let id = push(http, json!(1)).await;
     let verb = |verb: &str| format!("/v1/tasks/{id}/{verb}");
-    let first = claim(http, "ash", 20_000, 0).await["token"].clone();
+    let first = claim(http, "ash", 600_000, 0).await["token"].clone();
     http.post(&verb("start"), json!({ "token": first })).await.ok();
     http.post(&verb("start"), json!({ "token": first })).await.ok();
     http.post(&verb("start"), json!({ "token": 999 })).await.refused(409, "not-holder");
@@ -236,7 +236,7 @@ async fn a_wrong_token_cannot_start_or_complete_a_task() {
     http.post(&verb("fail"), failed.clone()).await.ok();
     http.post(&verb("fail"), failed).await.ok();
     http.post(&verb("complete"), json!({ "token": first, "result": 7 })).await.refused(409, "not-holder");
-    let second = claim(http, "oak", 20_000, 5_000).await["token"].clone();
+    let second = claim(http, "oak", 600_000, 15_000).await["token"].clone();
     http.post(&verb("complete"), json!({ "token": first, "result": 7 })).await.refused(409, "not-holder");
     http.post(&verb("complete"), json!({ "token": second, "result": 8 })).await.ok();
     http.post(&verb("complete"), json!({ "token": second, "result": 9 })).await.refused(409, "not-holder");
@@ -248,7 +248,7 @@ async fn only_the_task_api_can_change_the_state_of_a_task() {
     let cluster = Cluster::voting(1).await;
     let http = &cluster[0].http;
     let id = push(http, json!(1)).await;
-    let token = claim(http, "ash", 20_000, 0).await["token"].clone();
+    let token = claim(http, "ash", 600_000, 0).await["token"].clone();
     let path = format!("/v1/docs/tasks/{id}?durability=quorum");
     http.ask("PATCH", &path, &[], json!({ "state": "done" })).await.refused(422, "does-not-fit");
     let lock = format!("/v1/locks/tasks%2F{id}");

@@ -1,5 +1,6 @@
 //! Virtual machines. Each has one worker at a time, even if the network splits.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -27,9 +28,9 @@ async fn cluster(nodes: usize) -> Cluster {
 async fn a_vm_is_created_run_migrated_and_stopped_over_http() {
     let cluster = cluster(3).await;
     let [a, b, c] = [0, 1, 2].map(|node| cluster[node].http.clone());
-    let granted = run(&a, "ash", 20_000, 0).await.ok();
+    let granted = run(&a, "ash", 600_000, 0).await.ok();
     let token = granted["token"].as_u64().unwrap();
-    let refused = run(&b, "oak", 20_000, 0).await;
+    let refused = run(&b, "oak", 600_000, 0).await;
     assert!(refused.refused(423, "held").contains("`ash` runs VM `7`"), "{refused:?}");
     assert_eq!(refused.json()["holder"], "ash");
     cluster.agree().await;
@@ -48,7 +49,7 @@ async fn a_vm_is_created_run_migrated_and_stopped_over_http() {
     assert_eq!(moves, json!({ "from": "ash", "to": "oak" }));
     let waits = tokio::spawn({
         let b = b.clone();
-        async move { run(&b, "oak", 20_000, 15_000).await.ok() }
+        async move { run(&b, "oak", 600_000, 15_000).await.ok() }
     });
     let stopped = a.ask("DELETE", "/v1/vms/7/run", &[], json!({ "worker": "ash", "token": token })).await.ok();
     assert_eq!(stopped, json!({ "released": true }));
@@ -114,28 +115,53 @@ async fn no_plain_write_lists_a_held_vm_as_stopped() {
     http.put("vms/7", json!({ "power_state": "stopped" })).await.ok();
 }
 
+/// The lease of an owner that is cut off.
+const CUT_LEASE_MS: u64 = 3_000;
+
+/// Ash runs the VM at the first of five nodes, and renews its lease until a partition makes a renewal fail. Returns
+/// its token, and the time at which it asked for its last lease.
+async fn cut_off_the_owner(cluster: &Cluster) -> (u64, Instant) {
+    let minority = &cluster[0].http;
+    let mut asked = Instant::now();
+    let token = run(minority, "ash", CUT_LEASE_MS, 0).await.ok()["token"].as_u64().unwrap();
+    let is_cutting = Cell::new(false);
+    let cut = async {
+        cluster.agree().await;
+        is_cutting.set(true);
+        cluster.partition(&[&[0, 1], &[2, 3, 4]]).await;
+    };
+    let renew = until("ash is told", 2 * LIMIT, async || {
+        let sent = Instant::now();
+        let reply = minority.ask("PUT", "/v1/vms/7/run", &[], json!({ "token": token })).await;
+        if reply.status == 200 {
+            asked = sent;
+        }
+        if reply.status == 503 && is_cutting.get() { Ok(()) } else { Err(format!("{reply:?}")) }
+    });
+    tokio::join!(cut, renew);
+    (token, asked)
+}
+
+#[tokio::test]
+#[ignore = "deep timed: the answer must come within a lease of 3 s"]
+async fn an_owner_that_is_cut_off_gets_an_error_while_its_lease_still_runs() {
+    let cluster = cluster(5).await;
+    let (_, asked) = cut_off_the_owner(&cluster).await;
+    assert!(asked.elapsed() < Duration::from_millis(CUT_LEASE_MS), "{:?}", asked.elapsed());
+}
+
 #[tokio::test]
 async fn the_majority_takes_over_a_vm_after_the_lease_and_a_split_brain_is_detected() {
-    const LEASE_MS: u64 = 3_000;
     let cluster = cluster(5).await;
     let (minority, majority) = (&cluster[0].http, &cluster[3].http);
-    let granted = run(minority, "ash", LEASE_MS, 0).await.ok();
-    let (token, asked) = (granted["token"].as_u64().unwrap(), Instant::now());
-    cluster.agree().await;
-    cluster.partition(&[&[0, 1], &[2, 3, 4]]).await;
-    // Ash gets an error while its lease is still running.
-    until("ash is told", LIMIT, async || {
-        let reply = minority.ask("PUT", "/v1/vms/7/run", &[], json!({ "token": token })).await;
-        if reply.status == 503 { Ok(()) } else { Err(format!("{reply:?}")) }
-    })
-    .await;
-    assert!(asked.elapsed() < Duration::from_millis(LEASE_MS), "{:?}", asked.elapsed());
+    let (token, asked) = cut_off_the_owner(&cluster).await;
+    cluster[0].without_quorum().await;
     let vm = minority.get("/v1/vms/7").await.ok();
     assert_eq!((&vm["stale"], &vm["lease"]), (&json!(["host"]), &json!("unknown")));
-    run(minority, "yew", LEASE_MS, 0).await.refused(503, "no-quorum");
+    run(minority, "yew", CUT_LEASE_MS, 0).await.refused(503, "no-quorum");
 
-    let taken = run(majority, "oak", 60_000, 20_000).await.ok();
-    assert!(asked.elapsed() >= Duration::from_millis(LEASE_MS), "before its lease ended: {:?}", asked.elapsed());
+    let taken = run(majority, "oak", 600_000, 20_000).await.ok();
+    assert!(asked.elapsed() >= Duration::from_millis(CUT_LEASE_MS), "before its lease ended: {:?}", asked.elapsed());
     assert!(taken["token"].as_u64().unwrap() > token);
 
     // Ash continued to run the VM. After the partition, all nodes list this as a conflict.
@@ -266,7 +292,7 @@ async fn concurrent_resizes_keep_the_larger_values_within_the_capacity_and_a_lat
     for http in [&a, &b] {
         assert_eq!(http.get("/v1/vms/7").await.ok()["size"], size(16, 8192));
     }
-    let refused = run(&a, "ash", 20_000, 0).await;
+    let refused = run(&a, "ash", 600_000, 0).await;
     assert!(refused.json()["detail"].as_str().is_some_and(|detail| detail.contains("cpus")), "{refused:?}");
     // This patch builds on the merged size, which neither side has written.
     resize(&b, json!({ "memory_mb": 256 })).await;
@@ -274,7 +300,7 @@ async fn concurrent_resizes_keep_the_larger_values_within_the_capacity_and_a_lat
     resize(&b, size(2, 256)).await;
     cluster.agree().await;
     assert_eq!(a.get("/v1/vms/7").await.ok()["size"], size(2, 256));
-    run(&a, "ash", 20_000, 0).await.ok();
+    run(&a, "ash", 600_000, 0).await.ok();
 }
 
 #[tokio::test]

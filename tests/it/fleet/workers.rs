@@ -27,6 +27,7 @@ fn bodies(messages: &Value) -> Vec<&str> {
 #[tokio::test]
 async fn workers_are_registered_assigned_drained_and_removed_over_http() {
     let cluster = Cluster::start(2).await;
+    cluster[0].http.keep_workers_alive().await;
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
     for (id, cpus, zone) in [("ash", 8, "eu"), ("elm/1", 4, "eu"), ("oak", 16, "us")] {
         let spec = json!({ "capacity": { "cpus": cpus, "memory_mb": 4096 }, "labels": { "zone": zone } });
@@ -102,6 +103,7 @@ async fn a_worker_whose_heartbeat_stopped_is_dropped_on_another_node() {
     let chosen = there.ask("POST", "/v1/assign", &[], json!({ "needs": { "cpus": 1 } })).await.ok();
     assert_eq!(chosen["candidates"].as_array().unwrap().len(), 1, "{chosen}");
     // A worker is back as soon as it sends a heartbeat.
+    beat(&here, "ash").await;
     beat(&here, "oak").await;
     cluster.agree().await;
     assert_eq!(workers(&there, "?active=true").await, ["ash", "oak"]);
@@ -241,6 +243,7 @@ async fn agents_join_report_their_state_and_leave_over_http() {
 #[tokio::test]
 async fn the_command_line_manages_workers_and_agents() {
     let cluster = Cluster::start(1).await;
+    cluster[0].http.keep_workers_alive().await;
     let at = async |args: &[&str]| cluster[0].cli(args).await;
     let registered = at(&[
         "worker",

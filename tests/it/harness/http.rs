@@ -119,6 +119,12 @@ impl Http {
         }
     }
 
+    /// Lets a heartbeat count for an hour instead of 15 s, so that no worker becomes silent during a test.
+    pub async fn keep_workers_alive(&self) {
+        let schema = json!({ "fields": { "heartbeat": { "type": "lww", "ttl_ms": 3_600_000 } } });
+        self.ask("PUT", "/v1/schemas/workers", &[], schema).await.ok();
+    }
+
     pub async fn cluster(&self) -> Value {
         self.get("/v1/cluster").await.ok()
     }

@@ -8,7 +8,8 @@ use tokio::time::{Instant, sleep};
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// The time limit for conditions whose time is not measured.
+/// The time limit for conditions whose time is not measured. It only guards against a hang. Keep it below 30 s: a long
+/// poll ends by itself after that time, and many tests prove that a waiter is woken by not waiting so long.
 pub const LIMIT: Duration = Duration::from_secs(20);
 
 /// Calls `ask` until it returns `Ok`. After `limit`, the test fails with the last reason.

@@ -39,7 +39,7 @@ async fn a_command_gets_the_token_and_its_exit_code_differs_from_ours() {
     let ended = run(&["lock", "run", "l", "--api", api, "--", "printenv", "FOLKMOOT_API"], LIMIT).await;
     assert_eq!(ended.ok().trim_end(), api);
     // Each of these commands has released the lock.
-    node.cli(&["lock", "acquire", "l", "--holder", "ada"]).await.ok();
+    node.cli(&["lock", "acquire", "l", "--holder", "ada", "--lease", "10m"]).await.ok();
     assert!(lock_run(node, "l --wait 100ms", &["true"]).await.failed(121).contains("`ada`"));
     for (wait, code) in [("0s", 6), ("1m", 2)] {
         let ended = node.cli(&["lock", "acquire", "l", "--wait", wait]).await;
@@ -62,7 +62,7 @@ async fn a_period_runs_again_only_on_request_and_only_if_it_is_not_done() {
     assert_eq!(lock_run(node, "l --once 01 --again --quiet", &["false"]).await.ok(), "");
     assert!(node.cli(&["lock", "runs", "l"]).await.rows().starts_with("01\tdone\t0\t"));
 
-    let mut holder = Background::start(node, cluster.dir(), "lock run l --once 02 --lease 1s", "echo > up; sleep 60");
+    let mut holder = Background::start(node, cluster.dir(), "lock run l --once 02 --lease 3s", "echo > up; sleep 60");
     line_in(cluster.dir().join("up")).await;
     holder.signal(Signal::KILL);
     let list = async || node.cli(&["lock", "runs", "l"]).await.rows();
@@ -90,8 +90,9 @@ async fn no_orphan_in_the_group_of_a_command_is_left_when_the_next_holder_starts
 async fn nothing_is_left_of(script: &str) {
     let cluster = Cluster::start(1).await;
     let (node, dir) = (&cluster[0], cluster.dir());
+    // The command has a tenth of the lease to react to SIGTERM, and its guard has another tenth to kill it.
     let faults = ["killed", "paused", "guard-killed"].map(async |fault| {
-        let mut holder = Background::start(node, dir, &format!("lock run {fault} --lease 2s"), script);
+        let mut holder = Background::start(node, dir, &format!("lock run {fault} --lease 5s"), script);
         let guard = line_in(dir.join(format!("{fault}.guard"))).await;
         let check = format!("exec 9> {fault}.mutex; flock -n 9");
         let mut next = Background::start(node, dir, &format!("lock run {fault} --wait 15s"), &check);
@@ -134,7 +135,8 @@ async fn a_command_gets_signals_and_leaves_nothing_behind() {
     let cluster = Cluster::start(1).await;
     let (node, dir) = (&cluster[0], cluster.dir());
     let script = "exec 9> mutex; flock 9; trap 'exit 7' HUP; sleep 60 & echo > up; wait";
-    let mut holder = Background::start(node, dir, "lock run l --lease 3s", script);
+    // The guard stops the process that is left after a tenth of the lease.
+    let mut holder = Background::start(node, dir, "lock run l --lease 15s", script);
     line_in(dir.join("up")).await;
 
     // A signal ends a process that still waits for the lock.
@@ -217,7 +219,7 @@ async fn the_guard_has_one_thread_and_a_search_for_the_command_does_not_find_it(
 #[tokio::test]
 async fn a_slow_request_that_gives_up_does_not_release_the_grant_of_its_repetition() {
     let node = folkmoot_node::Node::builder().start().await.unwrap();
-    let (lock, lease, wait) = (node.lock("l"), Duration::from_secs(60), Duration::from_millis(500));
+    let (lock, lease, wait) = (node.lock("l"), Duration::from_secs(60), Duration::from_secs(2));
     let first = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
     let ask = || lock.acquire_as(RequestId(7), "bob", lease, wait);
     // After this request has joined the queue, nobody polls it. So it stands still, like a request at a paused node.

@@ -73,7 +73,7 @@ async fn a_worker_stores_results_and_follows_the_retry_rules_until_the_queue_is_
 async fn a_worker_stops_a_cancelled_task_and_finishes_the_others_until_a_second_signal() {
     let cluster = Cluster::start(1).await;
     let (node, dir) = (&cluster[0], cluster.dir());
-    let mut worker = Background::start(node, dir, "queue work q --jobs 3 --lease 2s", RUNS_PAYLOAD);
+    let mut worker = Background::start(node, dir, "queue work q --jobs 3 --lease 12s", RUNS_PAYLOAD);
     for id in ["cancelled", "finished", "stopped"] {
         let script = format!("exec 9> {id}.mutex; flock 9; echo > {id}.up; until [ -e {id} ]; do sleep 0.05; done");
         create(node, id, &script).await;

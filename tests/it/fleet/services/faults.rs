@@ -16,7 +16,7 @@ async fn a_standby_takes_over_an_http_check_and_gives_it_back() {
     let cluster = cluster_with(2, &["--check-targets=0.0.0.0".to_owned()]).await;
     let web = Mock::start(free_port(), &[200]).await;
     let check = json!({ "http": format!("http://0.0.0.0:{}/", web.port) });
-    add(&cluster[0], "web", json!({ "check": check, "interval_ms": 200, "failures": 2 })).await;
+    add(&cluster[0], "web", json!({ "check": check, "interval_ms": 1_000, "failures": 2 })).await;
     all_show(&cluster, "web", |it| it["available"] == true && it["last_check"]["node"] == "node-0").await;
 
     cluster[0].freeze();
@@ -38,12 +38,12 @@ async fn a_pause_of_the_node_or_a_missing_program_is_not_a_failure_of_the_servic
     let cluster = cluster_with(1, &["--check-commands=typo=no-such-program".to_owned()]).await;
     let (node, listener) = (&cluster[0], TcpListener::bind("127.0.0.1:0").await.unwrap());
     let check = json!({ "http": format!("http://{}/", listener.local_addr().unwrap()) });
-    add(node, "web", json!({ "check": check, "timeout_ms": 500, "failures": 1 })).await;
+    add(node, "web", json!({ "check": check, "timeout_ms": 3_000, "failures": 1 })).await;
     let (mut stream, _) = listener.accept().await.unwrap();
     assert!(stream.read(&mut [0; 1_024]).await.unwrap() > 0);
     // The pause is longer than the timeout. The service then needs a small part of the timeout.
     node.freeze();
-    sleep(Duration::from_millis(600)).await;
+    sleep(Duration::from_millis(3_100)).await;
     node.thaw();
     sleep(Duration::from_millis(50)).await;
     let _ = stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await;
