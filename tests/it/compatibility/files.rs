@@ -57,6 +57,30 @@ async fn a_directory_of_version_0_2_gets_the_first_level_at_once_and_the_second_
     assert_eq!(gate(&restored).await["open"], true);
 }
 
+/// A node of 0.4.0 decided `host` and `rack` of two documents, deleted both, and created them again. Then a node of
+/// 0.3.0 joined, and took the old fields over: it read `machines/read` with a quorum, and decided the `host` of
+/// `machines/moved`. The archive has the directory of the first node.
+#[tokio::test]
+async fn quorum_fields_that_version_0_3_has_adopted_keep_their_values() {
+    let cluster = Cluster::empty().await;
+    unpack(Path::new(fixtures::ROOT), "adopted-by-0.3", cluster.dir());
+    let node = launch(cluster.dir(), "ash", "sled").start().await;
+    let voters = node.http.get("/v1/voters").await.ok();
+    node.http.post("/v1/voters/recover", json!({ "version": voters["version"] })).await.ok();
+    node.http.shows("/v1/voters", |voters| voters["quorum"] == true).await;
+    for (name, host) in [("machines/read", "ash"), ("machines/moved", "oak")] {
+        let shows = async |rack: &str| {
+            for query in ["", "?consistency=quorum"] {
+                let document = node.http.get(&format!("/v1/docs/{name}{query}")).await.ok();
+                assert_eq!(document["fields"], json!({ "cores": 4, "host": host, "rack": rack }), "{name}{query}");
+            }
+        };
+        shows("r1").await;
+        node.http.ask("PATCH", &format!("/v1/docs/{name}?durability=quorum"), &[], json!({ "rack": "r2" })).await.ok();
+        shows("r2").await;
+    }
+}
+
 /// A node discards the votes in a copy of its directory, so this test reads their rows itself.
 #[test]
 fn recorded_votes_name_the_holders_of_locks() {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::{files, messages};
 
-const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
+pub const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
 
 /// A patch release changes no format, so it shares the folder of its minor version.
 pub fn current() -> PathBuf {
@@ -13,7 +13,8 @@ pub fn current() -> PathBuf {
 }
 
 pub fn all() -> Vec<PathBuf> {
-    let all = Vec::from_iter(fs::read_dir(ROOT).unwrap().map(|entry| entry.unwrap().path()));
+    let paths = fs::read_dir(ROOT).unwrap().map(|entry| entry.unwrap().path());
+    let all = Vec::from_iter(paths.filter(|path| path.is_dir()));
     assert!(all.contains(&current()), "this version has no fixtures: see \"Change a format\" in CONTRIBUTING.md");
     all
 }
