@@ -192,7 +192,7 @@ impl Driver {
 
     /// An operator does what two alerts advise. A round takes as many hours as a member's clock is behind, and a
     /// node whose writes were discarded cannot write until it is restarted. The operator also finishes an upgrade,
-    /// because nobody is forgotten while the gate is closed.
+    /// because no counter is folded while a member has version 0.3.
     fn follow_alerts(&mut self) {
         for host in self.world.stayers() {
             self.world.hosts[host].clock.offset_ms = 0;

@@ -82,10 +82,6 @@ impl Laws {
         let world = &mut driver.world;
         let is_judged = !driver.programs.retention.has_lost_writes(history.name());
         let Some(process) = world.hosts[home].process.as_ref().filter(|_| is_judged) else { return Ok(false) };
-        // The model does not know how version 0.3 writes.
-        if !process.replica.members().are_all_upgraded() {
-            return Ok(false);
-        }
         let Some(before) = history.check(schema, &process.replica, &process.shadow)? else { return Ok(false) };
         world.probes.reached_if(Probe::MergeJudged, history.has_concurrent_writes(&before));
         let (name, first) =

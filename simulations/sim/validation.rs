@@ -357,7 +357,6 @@ fn try_put(address: &Address, schema: Schema, write: Write) -> Result<(), PlanEr
         versioning: Versioning { tips: &Tips::default(), next_seq: 1, document: address.as_str() },
         drafts: &Drafts::inline(),
         saves_room: false,
-        is_gate_open: true,
         may_have_leftovers: true,
     };
     plan(None, planner, &write, &mut Vec::new())

@@ -12,7 +12,7 @@ use folkmoot_core::history::audit::RecordLine;
 use folkmoot_core::history::audit::mark::Summary;
 use folkmoot_core::history::audit::patterns::Patterns;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Block, Output, Table, brief, many, word};
+use folkmoot_terminal::output::{Block, Output, Table, many, word};
 use jiff::Timestamp;
 
 use crate::shared_args::RemoteArgs;
@@ -217,8 +217,8 @@ async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Ou
         asked.limit = Some(left.min(PAGE));
         let page = client.audit().list(&asked).await?;
         is_empty &= page.items.is_empty();
-        for (index, record) in page.items.iter().enumerate() {
-            output.row(&mut table, record, cells(record, page.texts.get(index)))?;
+        for (record, text) in page.items.iter().zip(&page.texts) {
+            output.row(&mut table, record, cells(record, text))?;
             left -= 1;
         }
         // The node returned the full conflict id. Use it for the next pages, to avoid another search by prefix.
@@ -235,12 +235,10 @@ async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Ou
     output.table(table.if_empty("no records"))
 }
 
-/// A node of version 0.3 sends no `text`.
-fn cells(record: &RecordLine, text: Option<&String>) -> [String; 4] {
-    let RecordLine { index, at_ms, kind, actor, document, detail, .. } = record;
+fn cells(record: &RecordLine, text: &str) -> [String; 4] {
+    let RecordLine { index, at_ms, kind, .. } = record;
     let time = format!("{:.0}", Timestamp::from_millisecond(at_ms.cast_signed()).unwrap_or_default());
-    let plain = || format!("{actor} {} {}", document.as_deref().unwrap_or_default(), brief(detail));
-    [index.to_string(), time, kind.clone(), text.cloned().unwrap_or_else(plain)]
+    [index.to_string(), time, kind.clone(), text.to_owned()]
 }
 
 /// Prints the names of the columns, but only on a terminal. Programs expect one record per line and nothing else.

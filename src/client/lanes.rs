@@ -200,7 +200,7 @@ async fn send(client: Client, request: Request, callers: Vec<oneshot::Sender<Out
     let answer = client.send(request.method, &request.path, request.body, &request.options).await;
     let outcomes = match answer.and_then(|answer| shared::results_of(&client, &answer)) {
         Ok(outcomes) => outcomes,
-        // Nothing was written. Each write gets its own error when it travels alone, or succeeds at a node of 0.3.
+        // Nothing was written. Each write gets its own error when it travels alone, or passes a proxy that refused it.
         Err(Error::Refused(problem)) if problem.applied() == Some(false) => {
             if !Error::Refused(problem).is_temporary() {
                 locked(&client.lanes.0).refused_at = Some(Instant::now());

@@ -467,13 +467,7 @@ impl TaskClient<'_> {
     /// Reports the progress of the work. With the token of the claim, the node refuses a worker that has lost the task.
     pub async fn progress(self, id: &str, request: &TaskProgress) -> Result<Receipt, Error> {
         let path = format!("/v1/tasks/{}/progress", segment(id)?);
-        match self.0.call(Method::POST, &path, request).await {
-            // A node of version 0.3 refuses the field.
-            Err(error) if request.token.is_some() && error.kind() == Some(ProblemKind::BadJson) => {
-                self.0.call(Method::POST, &path, &json!({ "progress": request.progress })).await
-            }
-            answer => answer,
-        }
+        self.0.call(Method::POST, &path, request).await
     }
 }
 
@@ -518,33 +512,5 @@ impl AuditClient<'_> {
     pub async fn import(self, lines: String) -> Result<AuditImported, Error> {
         let body = Some(Body::lines(lines));
         self.0.parse(&self.0.send(Method::POST, "/v1/audit/import", body, &RequestOptions::default()).await?)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use axum::Router;
-    use axum::http::StatusCode;
-
-    use super::{TaskProgress, json};
-    use crate::http::tests::serve;
-
-    #[tokio::test]
-    async fn a_progress_report_is_repeated_without_its_token_only_if_the_node_does_not_know_the_field() {
-        for (status, problem, is_repeated) in [(400, "bad-json", true), (409, "not-holder", false)] {
-            let answer = move |body: String| async move {
-                let (status, answer) = match body.contains("token") {
-                    true => {
-                        let kind = format!("urn:folkmoot:problem:{problem}");
-                        (status, json!({ "type": kind, "title": problem, "detail": problem, "status": status }))
-                    }
-                    false => (200, json!({ "dot": null, "clock": "", "durability": "local" })),
-                };
-                (StatusCode::from_u16(status).unwrap(), answer.to_string())
-            };
-            let client = serve(Router::new().fallback(answer)).await;
-            let reported = client.tasks().progress("t", &TaskProgress { token: Some(1), progress: json!(5) }).await;
-            assert_eq!(reported.is_ok(), is_repeated, "{reported:?}");
-        }
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct WriteTicket {
     /// Send it with each write, in the header `Folkmoot-Write: TICKET:NUMBER`.
     pub ticket: String,
-    /// True if this node has `POST /v1/writes`. Nodes of version 0.3 leave this out.
+    /// True if this node has `POST /v1/writes`.
     #[serde(default)]
     pub shared_writes: bool,
 }

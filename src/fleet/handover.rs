@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use folkmoot_core::engine::hooks::Mutant;
-use folkmoot_core::engine::members::gate::FEATURE_LEVEL;
 use folkmoot_core::engine::paxos::lock::LockChange;
 use folkmoot_core::engine::paxos::{Handover, HandoverChange, Lock, QuorumRequest};
 use folkmoot_core::engine::session::{Dropped, SessionToken};
@@ -22,16 +21,11 @@ pub const WAIT: Duration = Duration::from_secs(4);
 /// A waiting node checks this often, because it can catch up without a change of any document.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// False while the cluster has members of version 0.3, which cannot read a handover.
-fn is_in_use<H: Host>(host: &H) -> bool {
-    host.look(|replica| replica.members().is_gate_open(FEATURE_LEVEL))
-}
-
 /// The request for a change of a lock. A renewal or a release carries the writes of the host's session.
 pub(crate) fn request<H: Host>(host: &H, name: &str, change: LockChange) -> QuorumRequest {
     let is_vm = name.split_once('/').is_some_and(|(collection, _)| collection == vms::COLLECTION);
     let handover = match change {
-        _ if is_vm || !is_in_use(host) => return QuorumRequest::Lock(change),
+        _ if is_vm => return QuorumRequest::Lock(change),
         LockChange::Renew { .. } | LockChange::Release { .. } => host.look(|replica| {
             let replaces = replica.ballots().last_seen(name).unwrap_or_default().handover.writes;
             let mut next = replica.sessions().hand_over(&replaces, host.session());
@@ -46,9 +40,6 @@ pub(crate) fn request<H: Host>(host: &H, name: &str, change: LockChange) -> Quor
 
 /// The writes of the host's session and those in `earlier`, for a field of a task.
 pub(crate) fn token<H: Host>(host: &H, earlier: &SessionToken) -> SessionToken {
-    if !is_in_use(host) {
-        return SessionToken::default();
-    }
     let Handover { mut writes, is_incomplete } = host.look(|it| it.sessions().hand_over(earlier, host.session()));
     if is_incomplete {
         writes.merge(&SessionToken::INCOMPLETE);
@@ -81,16 +72,14 @@ pub(crate) async fn receive<H: Host>(host: &H, mut grant: Grant<H::Time>, lease:
         let Some(Ok(renewed)) = by(host, deadline, renew(host, &grant.name, grant.token)).await else { break };
         grant.expires = renewed.expires;
     }
-    grant.writes_may_be_missing = is_incomplete || !has_all() || !is_in_use(host);
+    grant.writes_may_be_missing = is_incomplete || !has_all();
     let mut present = host.look(|replica| replica.sessions().present_part(&wanted));
     if present != wanted && host.clock() >= deadline {
         // The writes may be on a lost disk, and the later holders must not all wait for them.
         let next = Handover { writes: present.clone(), is_incomplete: true };
         let change = HandoverChange { replaces: wanted, next };
         let request = QuorumRequest::Handover(LockChange::Renew { token: grant.token }, change);
-        if is_in_use(host) {
-            by(host, host.clock() + lease.min(WAIT) / 4, host.ask(&grant.name, request)).await;
-        }
+        by(host, host.clock() + lease.min(WAIT) / 4, host.ask(&grant.name, request)).await;
     }
     // For the new holder's session, these are the writes of others.
     present.entries.iter_mut().for_each(|entry| entry.is_own = false);

@@ -37,11 +37,7 @@ pub(crate) struct CreateTask {
 }
 
 pub(crate) async fn create_task(call: Call, CreateTask { queue, payload, priority, after }: CreateTask) -> ToolResult {
-    let mut task = json!({ "payload": payload, "priority": priority.unwrap_or(0) });
-    // A node of version 0.3 refuses the field.
-    if let Some(after) = after.filter(|after| !after.is_empty()) {
-        task["after"] = json!(after);
-    }
+    let task = json!({ "payload": payload, "priority": priority.unwrap_or(0), "after": after.unwrap_or_default() });
     let pushed: TaskPushed = call.post(&format!("/v1/queues/{}", segment(&queue)?), task).await?;
     Ok(json!({ "id": pushed.id }).into())
 }
@@ -161,12 +157,7 @@ pub(crate) async fn report_progress(call: Call, ReportProgress { id, token, prog
     if !renewed.cancel && call.get::<Task>(&path, Value::Null).await?.state == TaskState::Claimed {
         call.post::<IgnoredAny>(&format!("{path}/start"), json!({ "token": token })).await?;
     }
-    let path = format!("{path}/progress");
-    match call.post::<IgnoredAny>(&path, json!({ "token": token, "progress": progress })).await {
-        // A node of version 0.3 refuses the field.
-        Err(failure) if failure.is("bad-json") => call.post(&path, json!({ "progress": progress })).await?,
-        reported => reported?,
-    };
+    call.post::<IgnoredAny>(&format!("{path}/progress"), json!({ "token": token, "progress": progress })).await?;
     Ok(answer.into())
 }
 

@@ -548,9 +548,6 @@ impl Builder {
             return Err(error);
         }
         let store_dir = self.data_dir.filter(|_| self.store != StoreKind::Memory);
-        if let Some(dir) = store_dir.clone() {
-            inner.supervisor.spawn("format", Ends::WhenDone, crate::cluster::gate::raise_format(members.clone(), dir));
-        }
         members.watch_for_second_cluster(!known && !joins, &self.network.listen, store_dir);
         members.announce(String::new);
         inner.supervisor.check()?;

@@ -50,10 +50,6 @@ class _Group:
                 with nodes.driver.until(*[] if is_short else [self.changed]):
                     await self._ask(waiters, min(SHORT if is_short else LONG, nodes.timeout / 2))
             except FolkmootError as error:
-                # A node of version 0.3 cannot wait. Each caller then reads its task after this pause.
-                if isinstance(error, Refused) and error.status == 404:
-                    await nodes.driver.wait(nodes.closed, seconds=0.25)
-                    return
                 if not is_temporary(error) or nodes.closed:
                     raise
                 await retry.after(error)

@@ -59,13 +59,7 @@ class AsyncTask:
         """Reports any JSON value. Drops the report if the task is lost, or if a third of the lease passes first."""
         seconds = min(self._lease.until(1), self._lease.length / 3)
         try:
-            try:
-                await self._call("POST", "progress", {"token": self.token, "progress": progress}, seconds, None)
-            except Refused as error:
-                if error.code != "bad-json":
-                    raise
-                # A node of version 0.3 refuses the token.
-                await self._call("POST", "progress", {"progress": progress}, seconds, None)
+            await self._call("POST", "progress", {"token": self.token, "progress": progress}, seconds, None)
         except FolkmootError as error:
             if not is_temporary(error) and not (isinstance(error, Refused) and error.code == "not-holder"):
                 raise

@@ -337,17 +337,13 @@ def test_waits_share_their_requests_also_for_tasks_that_come_later(nodes: list[s
     asyncio.run(main())
 
 
-@pytest.mark.parametrize(("status", "code", "tokens"), [(409, "not-holder", [7]), (400, "bad-json", [7, None])])
-def test_a_progress_report_has_the_token_unless_the_node_does_not_know_the_field(
-    monkeypatch: pytest.MonkeyPatch, status: int, code: str, tokens: list[int | None]
-) -> None:
+def test_a_progress_report_has_the_token_and_survives_a_lost_task(monkeypatch: pytest.MonkeyPatch) -> None:
     sent = list[int | None]()
 
     async def send(_nodes: Nodes, _node: int, request: Request, *_: object, **_options: object) -> Answer:
         if request.path.endswith("/progress"):
             sent.append(json.loads(request.body).get("token"))
-            if sent[-1]:
-                raise Refused(status, {"type": f"urn:folkmoot:problem:{code}"})
+            raise Refused(409, {"type": "urn:folkmoot:problem:not-holder"})
         return Answer({"token": 7, "task": {"id": "t", "payload": None, "attempt": 1}}, {})
 
     async def main() -> None:
@@ -357,4 +353,4 @@ def test_a_progress_report_has_the_token_unless_the_node_does_not_know_the_field
 
     monkeypatch.setattr(Nodes, "send", send)
     asyncio.run(main())
-    assert sent == tokens
+    assert sent == [7]

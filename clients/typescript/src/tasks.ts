@@ -97,13 +97,8 @@ export class Task<P = unknown> {
   /** Reports any JSON value. Drops the report if the task is lost, or if a third of the lease passes first. */
   async progress(progress: unknown): Promise<void> {
     const totalMs = Math.min(this.#lease.untilMs(1), this.#lease.lengthMs / 3);
-    const report = (token?: number) => this.#call("POST", "progress", { token, progress }, undefined, totalMs);
     try {
-      await report(this.token).catch((error) => {
-        // A node of version 0.3 refuses the token.
-        if (error instanceof Refused && error.code === "bad-json") return report();
-        throw error;
-      });
+      await this.#call("POST", "progress", { token: this.token, progress }, undefined, totalMs);
     } catch (error) {
       const cause = error instanceof Refused && error.code === "not-holder" ? error : temporary(error);
       this.#nodes.warn(`dropped a progress report: ${cause.message}`);

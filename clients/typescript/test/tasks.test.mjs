@@ -140,18 +140,17 @@ test("workers are found by an object of labels", async () => {
   assert.equal((await found.next()).value, "a=1,b=2");
 });
 
-for (const [status, code, tokens, dropped] of [[409, "not-holder", [7], 1], [400, "bad-json", [7, undefined], 0]]) {
-  test(`a progress report has the token, and survives the answer ${code}`, async (t) => {
-    const [sent, warnings] = [[], []];
-    async function fetch(url, { body }) {
-      if (!url.includes("/progress")) return Response.json({ token: 7, task: { id: "t" } });
-      const { token } = await new Response(body).json();
-      sent.push(token);
-      return token ? Response.json({ type: `urn:folkmoot:problem:${code}` }, { status }) : Response.json({});
-    }
-    const client = new Client({ nodes: "http://127.0.0.1:1", onWarning: (text) => warnings.push(text) }, { fetch });
-    t.after(() => client.close());
-    await (await client.queue("q").claim()).progress(1);
-    assert.deepEqual([sent, warnings.length], [tokens, dropped]);
-  });
-}
+test("a progress report has the token, and survives a lost task", async (t) => {
+  const sent = [];
+  const warnings = [];
+  async function fetch(url, { body }) {
+    if (!url.includes("/progress")) return Response.json({ token: 7, task: { id: "t" } });
+    const { token } = await new Response(body).json();
+    sent.push(token);
+    return Response.json({ type: "urn:folkmoot:problem:not-holder" }, { status: 409 });
+  }
+  const client = new Client({ nodes: "http://127.0.0.1:1", onWarning: (text) => warnings.push(text) }, { fetch });
+  t.after(() => client.close());
+  await (await client.queue("q").claim()).progress(1);
+  assert.deepEqual([sent, warnings.length], [[7], 1]);
+});

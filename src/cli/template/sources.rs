@@ -73,11 +73,8 @@ impl Source {
                 Self::Services => watch_instances(&client, None, &changed).await,
                 Self::Service(name) => watch_instances(&client, Some(name.clone()), &changed).await,
                 Self::Collection(name) => watch_documents(&client, format!("{name}/"), &changed).await,
-                Self::Document(_, name) => {
-                    // A star would begin a pattern, and a node of version 0.3 does not know the `=` that prevents this.
-                    let start = name.split('*').next().unwrap_or_default();
-                    watch_documents(&client, start.to_owned(), &changed).await;
-                }
+                // The `=` keeps a star in the name from beginning a pattern.
+                Self::Document(_, name) => watch_documents(&client, format!("={name}"), &changed).await,
             }
             // The next render reports the cause. If only the watch fails, the file still follows at this pace.
             changed.notify_one();

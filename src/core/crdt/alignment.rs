@@ -10,7 +10,7 @@ use serde_json::Value as Json;
 /// The members that identify an object in a list. The first one that it has counts.
 pub const IDENTIFYING: [&str; 3] = ["id", "key", "name"];
 /// A changed element is compared with this many elements of the old list. Otherwise it counts as a new one.
-pub const CANDIDATES_MAX: usize = 256;
+const CANDIDATES_MAX: usize = 256;
 
 /// The member that identifies an element, and its value.
 pub type Identity<'a> = (&'static str, &'a Json);

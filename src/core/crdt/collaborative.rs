@@ -87,14 +87,14 @@ pub(super) trait Content {
     fn read(document: &AutoCommit) -> Option<Json>;
 
     /// Changes the content to `new`. The search for the smallest edit has a limited cost.
-    fn set(document: &mut AutoCommit, new: &Json, is_gate_open: bool) -> Result<(), EditError>;
+    fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError>;
 
     /// Differs between versions of [`Content::set`] that make different changes, so that their actors differ.
-    fn set_version(_document: &AutoCommit, _is_gate_open: bool) -> &'static str {
+    fn set_version(_document: &AutoCommit) -> &'static str {
         ""
     }
 
-    /// True if version 0.3 would misread the document.
+    /// True if a snapshot of the document needs the [mark](mark_as_newer).
     fn is_newer(_document: &AutoCommit) -> bool {
         false
     }
@@ -125,8 +125,6 @@ pub struct Cells<'a> {
     pub start: Option<Json>,
     /// If true, an edit writes a snapshot even if it changes nothing.
     pub is_rewritten: bool,
-    /// True if an edit may store what version 0.3 cannot read.
-    pub is_gate_open: bool,
 }
 
 /// The key suffix of a cell, and a change of that cell.
@@ -243,11 +241,7 @@ impl<'a> Editing<'a> {
         let older = cells.is_empty().then(shown).flatten().filter(|older| kind.fits(older));
         let has_older = older.is_some();
         let start = older.or_else(|| plan.shown_default(is_missing(seen)).cloned());
-        Self {
-            cells: Cells { start, is_rewritten: is_put, is_gate_open: plan.writer.is_gate_open, ..cells },
-            kind,
-            has_older,
-        }
+        Self { cells: Cells { start, is_rewritten: is_put, ..cells }, kind, has_older }
     }
 
     pub fn write(
@@ -335,14 +329,9 @@ pub(super) fn siblings<'a, C: Content>(cells: &Cells<'a>) -> Vec<(Live<'a>, Vers
 }
 
 /// Writes a whole value, by a change that is the same for all writers. `heads` stands for the content before.
-fn set_whole<C: Content>(
-    document: &mut AutoCommit,
-    heads: &[ChangeHash],
-    new: &Json,
-    is_gate_open: bool,
-) -> Result<Vec<u8>, EditError> {
-    let actor = actor(None, heads, format!("{new}{}", C::set_version(document, is_gate_open)).as_bytes());
-    C::set(document.set_actor(actor), new, is_gate_open)?;
+fn set_whole<C: Content>(document: &mut AutoCommit, heads: &[ChangeHash], new: &Json) -> Result<Vec<u8>, EditError> {
+    let actor = actor(None, heads, format!("{new}{}", C::set_version(document)).as_bytes());
+    C::set(document.set_actor(actor), new)?;
     Ok(commit(document).unwrap_or_default())
 }
 
@@ -361,7 +350,7 @@ pub(super) fn draft<C: Content>(
     let mut changes = Vec::new();
     for new in cells.start.iter().chain(set) {
         let heads = document.get_heads();
-        changes.extend(set_whole::<C>(&mut document, &heads, new, cells.is_gate_open)?);
+        changes.extend(set_whole::<C>(&mut document, &heads, new)?);
     }
     let actor = actor(Some(me), &document.get_heads(), what);
     steps(document.set_actor(actor))?;
@@ -390,7 +379,7 @@ pub(super) fn draft<C: Content>(
         }
         let content = C::read(&document).unwrap_or_default();
         document = base(C::EMPTY)?;
-        set_whole::<C>(&mut document, &[], &content, cells.is_gate_open)?;
+        set_whole::<C>(&mut document, &[], &content)?;
         snapshot = document.save();
     }
     let marks = Marks { snapshots: BTreeSet::from([mark(&snapshot)]), changes: BTreeSet::new() };

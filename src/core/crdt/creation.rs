@@ -6,9 +6,8 @@
 //! their existence entry has seen them too. The shares of counters have none, because an increment counts in any
 //! document with the name.
 //!
-//! Version 0.3 wrote no ids. Its edits count in any document, and any edit counts in a document that it has put. It
-//! cannot read them either, so it gets each value in its [`plain`] form, and digests cover only that form. A value that
-//! it would misread even then is [marked](mark_as_newer), and a node with such a value refuses that version.
+//! Versions up to 0.3 wrote no ids. Their edits count in any document, and any edit counts in a document that they have
+//! put. Digests cover only the [`plain`] form of a value, as they do in version 0.4.
 //!
 //! ```text
 //! entry   id… | mark, if any | value
@@ -62,7 +61,7 @@ pub fn split<'a>(key: &[u8], value: &'a [u8]) -> (&'a [Id], &'a [u8]) {
     (ids.strip_suffix(&[NEWER]).unwrap_or(ids), &value[len..])
 }
 
-/// The entry as version 0.3 has it. That version does not read the value of an existence entry.
+/// The value without its ids and its mark. An existence entry keeps them.
 #[inline]
 pub fn plain<'a>(key: &[u8], value: &'a [u8]) -> &'a [u8] {
     if may_have_ids(value) && CellKey::tag_of(key) != Some(FieldKind::Existence.tag()) {
@@ -72,15 +71,9 @@ pub fn plain<'a>(key: &[u8], value: &'a [u8]) -> &'a [u8] {
     }
 }
 
-/// Marks a value that version 0.3 would misread.
+/// Marks a value that version 0.3 would misread, so that a node of 0.4 refuses that version instead of passing it on.
 pub fn mark_as_newer(value: &[u8]) -> Vec<u8> {
     [&NEWER, value].concat()
-}
-
-/// True if this entry has the mark of [`mark_as_newer`].
-#[inline]
-pub fn is_newer(key: &[u8], value: &[u8]) -> bool {
-    may_have_ids(value) && value[..value.len() - plain(key, value).len()].ends_with(&NEWER)
 }
 
 /// The existence entry of a new document.
@@ -163,6 +156,6 @@ mod tests {
             }
         }
         assert_eq!(split(&key(FieldKind::Quorum), &[0xff; 9]).1, [0xff; 9]);
-        assert!(!is_newer(&key(FieldKind::Quorum), &[0xff; 9]) && !is_newer(&key(FieldKind::OrSet), &[0xff; 8]));
+        assert_eq!(split(&key(FieldKind::OrSet), &[0xff; 8]).1, [0xff; 8]);
     }
 }

@@ -9,11 +9,10 @@ mod part;
 
 use automerge::transaction::Transactable;
 use automerge::{AutoCommit, AutomergeError, ObjId, ObjType, Prop, ROOT, ReadDoc, ScalarValue};
-use imara_diff::{Algorithm, Diff, InternedInput};
 use serde_json::Value as Json;
 
 use self::part::Part;
-use super::alignment::{CANDIDATES_MAX, IDENTIFYING, Source, align};
+use super::alignment::{IDENTIFYING, Source, align};
 use super::collaborative::{self, Cells, Content, Draft, EditError, KEY, Version};
 use super::live::Live;
 use crate::clock::ReplicaId;
@@ -41,15 +40,15 @@ impl Content for Tree {
         Part::at(document, &ROOT, KEY.into()).as_ref().map(Part::to_json)
     }
 
-    fn set(document: &mut AutoCommit, new: &Json, is_gate_open: bool) -> Result<(), EditError> {
+    fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError> {
         let old = Self::read(document);
-        Editor::new(document, is_gate_open).write(&ROOT, KEY.into(), old.as_ref(), new)
+        Editor { document }.write(&ROOT, KEY.into(), old.as_ref(), new)
     }
 
-    fn set_version(document: &AutoCommit, is_gate_open: bool) -> &'static str {
+    fn set_version(document: &AutoCommit) -> &'static str {
         // The versions differ only in how they change a list. So a default has the same first change in both.
         let has_parts = matches!(document.get(ROOT, KEY), Ok(Some((_, id))) if document.length(&id) > 0);
-        if has_parts && may_move(document, is_gate_open) { "3" } else { "2" }
+        if has_parts { "3" } else { "2" }
     }
 
     fn is_newer(document: &AutoCommit) -> bool {
@@ -87,36 +86,26 @@ pub fn edit(
 ) -> Result<Draft, EditError> {
     let describe =
         |edit: &JsonEdit| serde_json::json!([edit.path, edit.value.as_slice(), edit.inserts, edit.begins_move]);
-    let what: Json = edits.iter().map(describe).chain([rewrites.into(), cells.is_gate_open.into()]).collect();
+    let what: Json = edits.iter().map(describe).chain([rewrites.into()]).collect();
     collaborative::draft::<Tree>(cells, me, whole, what.to_string().as_bytes(), |document| {
-        let mut editor = Editor::new(document, cells.is_gate_open);
+        let mut editor = Editor { document };
         edits.chunk_by(|edit, _| edit.begins_move).try_for_each(|operation| editor.apply(operation, rewrites))
     })
-}
-
-/// A pointer proves that the gate is open, even if this node has not heard of it yet.
-fn may_move(document: &AutoCommit, is_gate_open: bool) -> bool {
-    is_gate_open || list::has_any_moves(document)
 }
 
 type Done = Result<(), EditError>;
 
 struct Editor<'d> {
     document: &'d mut AutoCommit,
-    may_move: bool,
 }
 
-impl<'d> Editor<'d> {
-    fn new(document: &'d mut AutoCommit, is_gate_open: bool) -> Self {
-        Self { may_move: may_move(document, is_gate_open), document }
-    }
-
+impl Editor<'_> {
     /// Applies one edit, or the two edits of a move.
     fn apply(&mut self, operation: &[JsonEdit], rewrites: bool) -> Done {
         for edit in operation {
             let (parent, name) = self.parent_of(&edit.path)?;
             match (self.document.object_type(&parent)?, &edit.value, operation) {
-                (ObjType::List, _, [_, to]) if self.may_move => {
+                (ObjType::List, _, [_, to]) => {
                     return self.move_element(&parent, index(name)?, to.path.last().and_then(|to| to.parse().ok()));
                 }
                 (ObjType::List, Some(new), _) if edit.inserts => {
@@ -222,8 +211,7 @@ impl<'d> Editor<'d> {
             (Json::Array(new), None) => {
                 new.iter().enumerate().try_for_each(|(index, it)| self.insert(object, index, it))
             }
-            (Json::Array(new), Some(old)) if self.may_move => self.change_list(object, old, new),
-            (Json::Array(new), Some(old)) => self.change_list_as_0_3(object, old, new),
+            (Json::Array(new), Some(old)) => self.change_list(object, old, new),
             _ => Ok(()),
         }
     }
@@ -262,29 +250,6 @@ impl<'d> Editor<'d> {
         deletions.extend(unused.into_iter().flatten().flat_map(|it| it.pointers.into_iter().chain([it.stored])));
         let shifted = deletions.into_iter().map(|index| index + insertions.partition_point(|(gap, ..)| *gap <= index));
         Ok(list::delete(self.document, list, shifted)?)
-    }
-
-    /// Makes exactly the ops of version 0.3. Otherwise, a list that both versions write alike would get its new
-    /// elements twice.
-    fn change_list_as_0_3(&mut self, list: &ObjId, old: &[Json], new: &[Json]) -> Done {
-        let mut input = InternedInput::default();
-        input.update_before(old.iter());
-        input.update_after(new.iter());
-        for hunk in Diff::compute(Algorithm::Myers, &input).hunks() {
-            let mut rest = &old[hunk.before.start as usize..hunk.before.end as usize];
-            for (index, new) in new[..hunk.after.end as usize].iter().enumerate().skip(hunk.after.start as usize) {
-                match rest.iter().take(CANDIDATES_MAX).position(|old| is_same_element(old, new)) {
-                    Some(skipped) => {
-                        (0..skipped).try_for_each(|_| self.document.delete(list, index))?;
-                        self.write(list, index.into(), Some(&rest[skipped]), new)?;
-                        rest = &rest[skipped + 1..];
-                    }
-                    None => self.insert(list, index, new)?,
-                }
-            }
-            rest.iter().try_for_each(|_| self.document.delete(list, hunk.after.end as usize))?;
-        }
-        Ok(())
     }
 }
 

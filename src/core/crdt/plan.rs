@@ -23,8 +23,6 @@ pub struct Writer<'a> {
     pub versioning: Versioning<'a>,
     /// If true, a removal leaves no copies of shares.
     pub saves_room: bool,
-    /// True if the write may store what version 0.3 cannot read.
-    pub is_gate_open: bool,
 }
 
 impl Writer<'_> {

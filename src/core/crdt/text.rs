@@ -52,7 +52,7 @@ impl Content for Text {
         document.text(object(document).ok()?).ok().map(Json::from)
     }
 
-    fn set(document: &mut AutoCommit, new: &Json, _: bool) -> Result<(), EditError> {
+    fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError> {
         set(document, &object(document)?, new.as_str().unwrap_or_default())
     }
 }

@@ -46,8 +46,6 @@ pub struct Planner<'a> {
     /// If true, a put is an edit, and a removal leaves no copies of shares. This is for writes that are too large
     /// otherwise.
     pub saves_room: bool,
-    /// True if the write may store what version 0.3 cannot read.
-    pub is_gate_open: bool,
     /// False if the document is known to have no [`leftovers`]. To look for them takes long in a large one.
     pub may_have_leftovers: bool,
 }
@@ -68,9 +66,7 @@ pub fn plan(
     }
     if let Some(document) = document {
         out[start..].iter_mut().for_each(|op| replace_tombstones(document, op));
-        if planner.is_gate_open {
-            leftovers::tie(planner.collection(), document, &mut out[start..]);
-        }
+        leftovers::tie(planner.collection(), document, &mut out[start..]);
     }
     planned
 }
@@ -175,7 +171,7 @@ impl<'a> Planner<'a> {
             self.clear(document, |_| true, out);
         }
         let cleared = out.len() > start;
-        let existence = match self.is_gate_open && leftovers::are_listed(self.collection()) {
+        let existence = match leftovers::are_listed(self.collection()) {
             true => creation::begin(self.versioning.new_id(self.writer().id(), EXISTENCE_KEY)),
             false => Value::Null.encode(),
         };
@@ -238,8 +234,8 @@ impl<'a> Planner<'a> {
     }
 
     fn writer(self) -> Writer<'a> {
-        let Self { replica_table, me, versioning, saves_room, is_gate_open, .. } = self;
-        Writer { replica_table, me, versioning, saves_room, is_gate_open }
+        let Self { replica_table, me, versioning, saves_room, .. } = self;
+        Writer { replica_table, me, versioning, saves_room }
     }
 }
 

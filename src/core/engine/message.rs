@@ -29,11 +29,11 @@ pub use self::presence::{
 pub use self::rows::{AskedClock, ClockEntry, ClockReport, Round};
 pub use self::session::{Compared, Goal, Mode, Piece, SYMBOLS_MAX};
 
-/// The newest version of the protocol. It adds [`Refusal::Forgotten`] and [`BallotMessage::SurveyUnlessSame`] to
-/// version 2, and its nodes need no [inquiry](super::members::inquiry).
-pub const PROTOCOL: u16 = 3;
-/// The newest version that Folkmoot 0.3 speaks.
-pub const PROTOCOL_OF_0_3: u16 = 2;
+/// The newest version of the protocol. It has the messages of version 3, but its nodes need no
+/// [inquiry](super::members::inquiry).
+pub const PROTOCOL: u16 = 4;
+/// The newest version that Folkmoot 0.4 speaks.
+pub const PROTOCOL_OF_0_4: u16 = 3;
 
 /// The maximum size of a message. It is enough for the largest batch and its header. A chunk also fits, even though a
 /// cell is never split across chunks.
@@ -83,7 +83,7 @@ pub enum Refusal {
         name: String,
         by: NodeId,
     },
-    /// Since version 3 of the protocol. See [`forgetting`](super::members::forgetting).
+    /// See [`forgetting`](super::members::forgetting).
     Forgotten,
 }
 

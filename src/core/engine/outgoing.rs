@@ -19,7 +19,6 @@ use super::outbox::Outbox;
 use super::state::State;
 use super::{Config, Limits, Now};
 use crate::clock::{Dot, NodeId, Slot};
-use crate::crdt::creation;
 use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OpWriter, OwnSlots, chain};
 
 /// The limits for the batches that an ephemeral node keeps. Signing this many takes 10 ms, and this size takes 4 s at
@@ -183,8 +182,6 @@ impl Sealed {
 }
 
 /// Sends a batch to the nodes in `to`. Skips nodes that have no link or are lagging. Returns the number of receivers.
-///
-/// The signature covers the ids in the values. So a node of version 0.3 fetches such ops in a catch-up instead.
 pub(super) fn send_live(
     batch: Batch<'_>,
     prompt: bool,
@@ -194,15 +191,13 @@ pub(super) fn send_live(
     config: &Config,
     out: &mut Outbox,
 ) -> u64 {
-    let has_ids = |op: OpRef<'_>| op.value.is_some_and(|value| creation::plain(op.key, value).len() < value.len());
-    let is_plain = || !OpReader::new(&batch, OwnSlots).flatten().any(has_ids);
     let (last, message) = (Dot::new(batch.replica, batch.last()), Message::Batch { batch: batch.clone(), prompt });
     let (named, message) = (message.slots(), Arc::<[u8]>::from(message.encode()));
     let mut sent = 0;
     for peer in to {
         let shed = config.hooks.rare();
         let link = peers.link_mut(peer).filter(|link| link.established && !link.lagging && !link.is_held_back);
-        if let Some(link) = link.filter(|link| !shed && (!link.is_to_0_3() || is_plain())) {
+        if let Some(link) = link.filter(|_| !shed) {
             link.sent(last, message.len());
             if prompt {
                 link.probing.expect_answer();

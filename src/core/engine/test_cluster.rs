@@ -13,7 +13,7 @@ use super::keys::{Ed25519, Keys};
 use super::members::gate::FEATURE_LEVEL;
 use super::members::inquiry;
 use super::members::probes::SILENT;
-use super::message::PROTOCOL;
+use super::message::{PROTOCOL, PROTOCOL_OF_0_4};
 use super::rows::persist::{DiskWrite, Tree};
 use super::{Awaited, Config, Event, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica, Ticket};
 use crate::clock::{ClusterId, Incarnation, NodeId};
@@ -39,10 +39,12 @@ pub struct TestCluster {
     pub damaged: Option<Loaded>,
     /// The number of the last request to a quorum.
     pub next_request: u128,
-    /// When one of these nodes starts, it has a lower feature level, and offers the previous protocol.
+    /// When one of these nodes starts, it has a lower feature level.
     pub old_nodes: BTreeSet<usize>,
     /// The number of levels that they lack.
-    pub old_levels_behind: u64,
+    old_levels_behind: u64,
+    /// The protocol of their links.
+    old_protocol: u16,
     /// Node 0 creates the cluster when it starts.
     creates_cluster: bool,
 }
@@ -72,9 +74,11 @@ impl TestCluster {
         Self { limits, old_nodes: (0..n).collect(), ..Self::empty() }.create(n)
     }
 
-    /// A cluster of old nodes in which nobody has ever opened the gate.
-    pub fn with_closed_gate(n: usize) -> Self {
-        Self { old_nodes: (0..n).collect(), old_levels_behind: FEATURE_LEVEL, ..Self::empty() }.create(n)
+    /// A cluster of old nodes that speak the protocol of version 0.4. Their gate is open up to `level`.
+    pub fn of_version_0_4(n: usize, level: u64) -> Self {
+        let old_nodes = (0..n).collect();
+        let old_levels_behind = FEATURE_LEVEL - level;
+        Self { old_nodes, old_levels_behind, old_protocol: PROTOCOL_OF_0_4, ..Self::empty() }.create(n)
     }
 
     fn create(self, n: usize) -> Self {
@@ -116,6 +120,7 @@ impl TestCluster {
             next_request: 0,
             old_nodes: BTreeSet::new(),
             old_levels_behind: 1,
+            old_protocol: PROTOCOL,
             creates_cluster: false,
         }
     }
@@ -210,7 +215,8 @@ impl TestCluster {
         self.next += 1;
         let link = LinkId(self.next);
         self.links.insert(pair, link);
-        let protocol = if self.old_nodes.contains(&a) || self.old_nodes.contains(&b) { PROTOCOL - 1 } else { PROTOCOL };
+        let protocol =
+            if self.old_nodes.contains(&a) || self.old_nodes.contains(&b) { self.old_protocol } else { PROTOCOL };
         for (from, to) in [(a, b), (b, a)] {
             let peer = self.id(to);
             self.input(from, Input::LinkUp { peer, link, protocol });

@@ -103,7 +103,6 @@ pub struct WriteSnapshot {
     tips: Arc<Tips>,
     next_seq: u64,
     awaits_creation: bool,
-    is_gate_open: bool,
     may_have_leftovers: bool,
     /// See [`Schemas::rule_changes`](super::schemas::Schemas::rule_changes).
     rule_changes: u64,
@@ -133,7 +132,6 @@ impl WriteSnapshot {
             tips: &self.tips,
             next_seq: self.next_seq,
             awaits_creation: self.awaits_creation,
-            is_gate_open: self.is_gate_open,
             may_have_leftovers: self.may_have_leftovers,
         };
         let ops = basis.plan_all(writes, &drafts)?;
@@ -180,7 +178,6 @@ struct Basis<'a> {
     next_seq: u64,
     /// False only if a test has planted the bug `CreationNotAwaited`.
     awaits_creation: bool,
-    is_gate_open: bool,
     may_have_leftovers: bool,
 }
 
@@ -201,7 +198,7 @@ impl Basis<'_> {
         drafts: &Drafts,
         saves_room: bool,
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
-        let Self { replica_table, me, is_gate_open, may_have_leftovers, .. } = *self;
+        let Self { replica_table, me, may_have_leftovers, .. } = *self;
         let mut all = Vec::with_capacity(writes.len());
         let mut ops = Vec::new();
         let mut ahead: BTreeMap<&str, Document> = BTreeMap::new();
@@ -211,8 +208,7 @@ impl Basis<'_> {
         for (n, (address, write)) in writes.iter().enumerate() {
             let (stored, schema) = (self.target)(n);
             let versioning = Versioning { tips: self.tips, next_seq: self.next_seq, document: address.as_str() };
-            let planner =
-                Planner { schema, replica_table, me, versioning, drafts, saves_room, is_gate_open, may_have_leftovers };
+            let planner = Planner { schema, replica_table, me, versioning, drafts, saves_room, may_have_leftovers };
             let document = ahead.get(address.as_str()).or(stored);
             plan(document, planner, write, &mut ops)
                 .map_err(|cause| WriteError::Plan { address: address.clone(), cause })?;
@@ -287,7 +283,6 @@ impl LocalWrites {
         };
         let targets: Vec<_> = addresses.map(target).collect();
         WriteSnapshot {
-            is_gate_open: membership.members().are_all_upgraded(),
             may_have_leftovers: targets.iter().any(|(address, ..)| state.leftovers().may_be_in(address.as_str())),
             targets,
             replica_table: state.replica_table().clone(),
@@ -315,7 +310,6 @@ impl LocalWrites {
             tips: &self.tips,
             next_seq: cx.state.clock().get(cx.own.slot) + 1,
             awaits_creation: !cx.config.planted(Mutant::CreationNotAwaited),
-            is_gate_open: cx.membership.members().are_all_upgraded(),
             may_have_leftovers: writes.iter().any(|(address, _)| cx.state.leftovers().may_be_in(address.as_str())),
         };
         let planted = |mutant| cx.config.planted(mutant);

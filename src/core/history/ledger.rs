@@ -21,7 +21,7 @@ pub const ENTRIES_MAX: usize = 65_536;
 /// The maximum total size of the values in the ledger.
 pub const BYTES_MAX: usize = 64 << 20;
 const PREFIX: &[u8] = b"ledger/";
-/// The version byte of a row with several entries. Version 0.3 cannot read it.
+/// The version byte of a row with several entries.
 const PACKED: u8 = 0x82;
 /// The maximum number of entries in a row. The store pays for each row, and most bytes of an entry are replica ids
 /// that its neighbours repeat. Small entries fill about 32 KB before compression.
@@ -154,8 +154,8 @@ impl Ledger {
         self.unsaved > 0
     }
 
-    /// The changes of the rows since the last call. Without `may_pack`, version 0.3 can read the rows.
-    pub fn take_rows(&mut self, may_pack: bool) -> Rows {
+    /// The changes of the rows since the last call.
+    pub fn take_rows(&mut self) -> Rows {
         let mut rows = Rows::default();
         if !self.has_unsaved() {
             return rows;
@@ -171,7 +171,6 @@ impl Ledger {
         };
         for entries in new.chunks(PACKED_ENTRIES_MAX) {
             if let [_, .., (last, _)] = entries
-                && may_pack
                 && let Some(row) = pack(entries)
             {
                 put(*last, row);
@@ -309,8 +308,9 @@ mod tests {
         let mut ledger = Ledger::default();
         ledger.enter(entry(1, "\"a\""));
         ledger.enter(entry(1, "\"a\""));
+        let mut rows = ledger.take_rows();
         ledger.enter(entry(7, "\"b\""));
-        let rows = ledger.take_rows(false);
+        rows.put.extend(ledger.take_rows().put);
         assert_eq!((ledger.len(), rows.put.len()), (2, 2));
         let mut read = Ledger::default();
         rows.put.iter().for_each(|(key, row)| read.load(key, row).unwrap());
@@ -364,10 +364,10 @@ mod tests {
         let mut ledger = Ledger::default();
         let long = "x".repeat(BYTES_MAX / 4);
         (1..=2).for_each(|n| ledger.enter(entry(n, &long)));
-        assert_eq!(ledger.take_rows(true).put.len(), 2, "large entries share no row");
+        assert_eq!(ledger.take_rows().put.len(), 2, "large entries share no row");
         (3..=6).for_each(|n| ledger.enter(entry(n, &long)));
         assert_eq!(ledger.len(), 4);
-        assert_eq!(ledger.take_rows(true).remove, [key(0), key(1)]);
+        assert_eq!(ledger.take_rows().remove, [key(0), key(1)]);
         assert!(ledger.bytes() <= BYTES_MAX);
         assert_eq!((ledger.get(1), ledger.get(2).map(|entry| entry.at_ms)), (None, Some(3)));
     }
@@ -378,7 +378,7 @@ mod tests {
         let (mut ledger, mut disk) = (Ledger::default(), BTreeMap::<Vec<u8>, Vec<u8>>::new());
         let mut save = |ledger: &mut Ledger, numbers: std::ops::Range<usize>| {
             numbers.for_each(|n| ledger.enter(entry(n as u64, "1")));
-            let Rows { put, remove } = ledger.take_rows(true);
+            let Rows { put, remove } = ledger.take_rows();
             disk.extend(put);
             remove.iter().for_each(|key| assert!(disk.remove(key).is_some()));
             disk.clone()

@@ -101,9 +101,6 @@ pub enum TaskError {
     /// The task has this many prerequisites.
     #[error("a task can have {PREREQUISITES_MAX} prerequisites, not {0}: let further tasks wait for groups of them")]
     Prerequisites(usize),
-    /// The cluster may still have voters that do not know prerequisites.
-    #[error("a task can have prerequisites once the upgrade of the cluster is complete: see `folkmoot status`")]
-    Upgrading,
     /// A name is empty, is too long, or has control characters.
     #[error(transparent)]
     Name(#[from] NameError),

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::engine::hooks::Mutant;
-use folkmoot_core::engine::members::gate::FEATURE_LEVEL;
 use folkmoot_core::engine::session::SessionToken;
 use serde_json::{Map, Value as Json};
 
@@ -39,10 +38,6 @@ pub(super) struct Inputs {
 impl<H: Host> Tasks<H> {
     /// Checks the prerequisites of the new task `id`, and returns the results that it keeps a copy of.
     pub(super) async fn admit_prerequisites(&self, id: &str, after: &[String]) -> Result<Map<String, Json>, TaskError> {
-        // A voter of version 0.3 would delete a prerequisite that is still needed.
-        if !self.host.look(|replica| replica.members().is_gate_open(FEATURE_LEVEL)) {
-            return Err(TaskError::Upgrading);
-        }
         let wanted: BTreeSet<&str> = after.iter().map(String::as_str).collect();
         if let Some(other) = self.with_index(|index| index.graph().first_behind(id, &wanted)) {
             return Err(TaskError::Circle { id: id.to_owned(), other });

@@ -22,6 +22,8 @@ use super::sweep::{STEP_EVERY, Step, is_first_voter};
 use super::waiting::until_members;
 use super::{Note, UpkeepHost};
 
+/// The feature level from which members know folds.
+const FOLD_LEVEL: u64 = 2;
 /// The pauses of a wait grow from the first of these times to the second.
 const PAUSE: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(60)];
 /// One look at the replica finds the documents of this many ops.
@@ -74,10 +76,10 @@ pub(super) async fn fold_shares<H: UpkeepHost>(host: H) {
     }
 }
 
-/// A member of an older version could not read the fold, and does not refuse the forgotten nodes.
+/// A member of version 0.3 does not refuse the forgotten nodes, and can pass their writes on through one of 0.4.
 fn may_fold(replica: &Replica) -> bool {
     let members = replica.members();
-    members.marks().last() > 0 && members.outdated().next().is_none() && is_first_voter(replica)
+    members.marks().last() > 0 && members.below_level(FOLD_LEVEL).next().is_none() && is_first_voter(replica)
 }
 
 /// Returns `None` if the wait must begin again.

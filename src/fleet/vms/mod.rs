@@ -306,7 +306,7 @@ impl Vm {
         let tokens = map("running_under");
         let (supervised, ended): (Vec<_>, Vec<_>) =
             map("supervised_under").into_iter().partition(|(host, token)| tokens.get(host) == Some(token));
-        // Nodes of version 0.3 start a VM and change its mode without clearing the pin.
+        // Version 0.3 may have started the VM, or changed its mode, without clearing the pin.
         let mode = failover::mode_in(fields);
         let pinned_to = text(failover::PINNED_TO).filter(|_| mode == FailoverMode::Manual && text("host").is_none());
         Self {

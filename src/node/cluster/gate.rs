@@ -1,8 +1,5 @@
 //! Shows [the gate](folkmoot_core::engine::members::gate), and lets an admin open it.
 
-use std::path::PathBuf;
-use std::time::Duration;
-
 use folkmoot_contract::GateView;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::Replica;
@@ -15,7 +12,6 @@ use crate::cluster::error::ClusterError;
 use crate::cluster::handle::Members;
 use crate::data::write::{DocumentWrite, Durability, WriteError};
 use crate::runtime::names::names_of;
-use crate::store;
 
 impl Members {
     /// See [`Cluster::open_gate`].
@@ -35,21 +31,4 @@ impl Members {
 pub(crate) fn view(replica: &Replica) -> Option<GateView> {
     let waits_for = names_of(replica, replica.membership().gate_waits_for());
     replica.membership().has_data().then(|| GateView { open: replica.members().is_gate_open(FEATURE_LEVEL), waits_for })
-}
-
-/// Raises the format of the store once the gate is open, because version 0.3 would misread it from then on.
-pub(crate) async fn raise_format(members: Members, data_dir: PathBuf) {
-    let (inner, mut has_warned) = (&members.node.inner, false);
-    loop {
-        if inner.replica.read().members().is_gate_open(FEATURE_LEVEL) {
-            let dir = data_dir.clone();
-            let Ok(Err(error)) = tokio::task::spawn_blocking(move || store::raise_format(&dir)).await else { return };
-            if !std::mem::replace(&mut has_warned, true) {
-                tracing::warn!(%error, "cannot mark the store for this version yet. Do not start version 0.3 with it");
-            }
-        }
-        if !inner.unless_stopping(tokio::time::sleep(Duration::from_millis(500))).await {
-            return;
-        }
-    }
 }

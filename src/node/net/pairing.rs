@@ -307,7 +307,7 @@ impl Pairing {
 
     fn admit(&self, id: ConnectionId, peer: &PeerId) -> Result<Handler, ConnectionDenied> {
         let Some(node) = key::node_id(peer) else { return Err(ConnectionDenied::new("its key is not ed25519")) };
-        let greet = Greet { protocols: self.run.shared.protocols(), nonce: 0, current: 0 };
+        let greet = Greet { protocols: self.run.shared.config.protocols, nonce: 0, current: 0 };
         match self.refusal(id, &node) {
             None => Ok(Handler::new(SubstreamProtocol::new(greet, ()), OneShotHandlerConfig::default())),
             Some(reason) => Err(ConnectionDenied::new(format!("peer {peer} {reason}"))),
@@ -406,7 +406,7 @@ impl Pairing {
         // A direct link replaces a relayed one.
         let current = if is_relayed && connection.relay.is_none() { 0 } else { current };
         let nonce = rand::random::<u64>().max(1);
-        let event = Greet { protocols: self.run.shared.protocols(), nonce, current };
+        let event = Greet { protocols: self.run.shared.config.protocols, nonce, current };
         let (peer_id, handler) = (connection.peer_id, NotifyHandler::One(*id));
         self.orders.push_back(ToSwarm::NotifyHandler { peer_id, handler, event });
         self.attempts.insert(peer, Attempt { connection: *id, nonce, since: Instant::now() });

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use folkmoot_core::engine::message::{PROTOCOL, PROTOCOL_OF_0_3};
+use folkmoot_core::engine::message::{PROTOCOL, PROTOCOL_OF_0_4};
 
 const MAGIC: [u8; 4] = *b"fkmv";
 pub(super) const OFFER_BYTES: usize = 8;
@@ -21,7 +21,7 @@ pub struct Protocols {
 
 impl Protocols {
     /// The versions that this program speaks.
-    pub const SUPPORTED: Self = Self { oldest: PROTOCOL_OF_0_3, newest: PROTOCOL };
+    pub const SUPPORTED: Self = Self { oldest: PROTOCOL_OF_0_4, newest: PROTOCOL };
 
     /// Returns the highest version in both ranges.
     pub(super) fn negotiate(self, theirs: Self) -> Result<u16, ProtocolMismatch> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Instant;
 
 use folkmoot_core::clock::NodeId;
@@ -25,7 +25,6 @@ use super::nat::reach::Reach;
 use super::nat::routes::RelayRank;
 use super::network_keys::SharedKeys;
 use super::own_addresses::OwnAddresses;
-use super::protocol::Protocols;
 use super::statistics::Counters;
 
 /// A peer can report any text as its version. Real versions are much shorter.
@@ -60,8 +59,6 @@ pub(super) struct Shared {
     pub handshakes_max: AtomicUsize,
     /// The send queues together hold at most this many bytes. Each message adds to it, and only a count lowers it.
     pub queued_bytes_bound: Mutex<usize>,
-    /// This node no longer offers older versions of the protocol.
-    pub oldest_protocol: AtomicU16,
     pub counters: Counters,
     pub faults: Injected,
     pub claimed: watch::Sender<Claimed>,
@@ -113,7 +110,6 @@ impl Shared {
             strangers: AtomicUsize::new(0),
             handshakes_max: AtomicUsize::new(PENDING_MAX as usize),
             queued_bytes_bound: Mutex::new(0),
-            oldest_protocol: AtomicU16::new(0),
             counters: Counters::default(),
             claimed: watch::Sender::default(),
             wake: Notify::new(),
@@ -128,12 +124,6 @@ impl Shared {
     /// The milliseconds since the transport first started. The planner uses them as its clock.
     pub fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
-    }
-
-    /// The versions that this node offers now.
-    pub fn protocols(&self) -> Protocols {
-        let Protocols { oldest, newest } = self.config.protocols;
-        Protocols { oldest: oldest.max(self.oldest_protocol.load(Relaxed)).min(newest), newest }
     }
 
     pub fn next_link(&self) -> LinkId {

@@ -198,8 +198,6 @@ impl Runtime {
                     tracing::warn!(peer = %peer.short(), reason, "closing the link");
                 }
                 if let Some(net) = &self.effects.net {
-                    // If the peer is too old for the data, its next attempt tells it so.
-                    net.set_oldest_protocol(replica.state().oldest_protocol());
                     net.close(peer, link, &reason);
                 }
             }
@@ -238,7 +236,6 @@ impl Runtime {
                     let net = self.effects.net.iter().filter(|_| has_marks);
                     net.for_each(|net| net.forget(&|node| replica.members().is_forgotten(node)));
                 }
-                self.effects.net.iter().for_each(|net| net.set_oldest_protocol(replica.state().oldest_protocol()));
                 self.ring.push(&names);
                 self.ring.set_rule_changes(replica.schemas().rule_changes());
             }

@@ -180,6 +180,7 @@ fn own_batches(
 /// Opens the store, writes the `salvaged` rows into it, and reads everything.
 fn open_and_load(dir: &DataDir, kind: StoreKind, salvaged: &WriteBatch) -> Result<((Store, Log), Loaded), LoadFailure> {
     let mut store = store::open(dir.path(), kind, dir.cipher())?;
+    store::raise_format(dir.path())?;
     if !salvaged.is_empty() {
         store.apply(salvaged).map_err(OpenError::from)?;
     }

@@ -29,8 +29,8 @@ use super::watermark::{self, Watermark};
 
 /// The version of the store format. Raise it for each new kind of row, and for each change of the bytes of a value.
 const VERSION: u32 = 8;
-/// The format of version 0.3. An older store keeps it until the gate opens, so that its host can go back.
-const VERSION_BEFORE_GATE: u32 = 7;
+/// The first format whose stores may have runs.
+const VERSION_WITH_RUNS: u32 = 8;
 /// The format of version 0.2. It has the same layout, but fewer kinds of entries.
 const VERSION_MIN: u32 = 6;
 const MAGIC: &str = "folkmoot-store";
@@ -67,14 +67,11 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
     })?;
     store.keep(watermark)?;
     store.watch_records_file(dir.join(if kind == StoreKind::Redb { redb::FILE } else { sled::FILE })).map_err(io)?;
-    // The older version would misread the entries that follow, so it must refuse the store from now on.
-    if let Some(found) = found.filter(|found| found.version < VERSION_BEFORE_GATE) {
-        write_format(&dir, VERSION_BEFORE_GATE, kind, found.key).map_err(io)?;
-    }
     Ok(store)
 }
 
-/// Gives the store the format of this version, so that older programs refuse it. The caller holds the directory's lock.
+/// Gives the store the format of this version, so that programs which would misread its new entries refuse it. Call this
+/// before the first write. The caller holds the directory's lock.
 pub(crate) fn raise_format(data_dir: &Path) -> Result<(), OpenError> {
     let Some(found) = format_of(data_dir)?.filter(|found| found.version < VERSION) else { return Ok(()) };
     write_format(&store_dir(data_dir), VERSION, found.kind, found.key).map_err(|cause| OpenError::Io { cause })
@@ -82,7 +79,7 @@ pub(crate) fn raise_format(data_dir: &Path) -> Result<(), OpenError> {
 
 /// True if older programs refuse the store in `dir`, even after a power cut. They would not find the rows in its runs.
 pub(super) fn allows_runs(dir: &Path) -> bool {
-    matches!(read_format(dir), Ok(Some(found)) if found.version > VERSION_BEFORE_GATE) && durable::sync_dir(dir).is_ok()
+    matches!(read_format(dir), Ok(Some(found)) if found.version >= VERSION_WITH_RUNS) && durable::sync_dir(dir).is_ok()
 }
 
 fn write_format(dir: &Path, version: u32, kind: StoreKind, key: Option<String>) -> io::Result<()> {

@@ -37,17 +37,17 @@ async fn recorded_encrypted_files_of_redb_have_the_right_values() {
 
 /// A node does not vote from a copy of its directory, so it cannot open the gate by itself.
 #[tokio::test]
-async fn a_directory_of_version_0_2_gets_the_first_level_at_once_and_the_second_from_an_admin() {
+async fn a_directory_of_version_0_2_gets_the_new_format_at_once_and_an_open_gate_from_an_admin() {
     let cluster = Cluster::empty().await;
     let dir = cluster.dir();
     let gate = async |node: &Node| node.http.get("/v1/cluster").await.ok()["gate"].clone();
-    let mut node = of_version_0_2(dir).start().await;
+    let mut node = of_version("0.2", dir).start().await;
     assert_eq!(gate(&node).await, json!({ "open": false, "waits_for": [] }));
-    // Version 0.2 would ignore this policy. It refuses the new format, and version 0.3 reads it.
+    // Version 0.2 would ignore this policy, so it must refuse the store.
     let escalate = json!({ "to": "fallback", "after_ms": 1 });
     let policy = json!({ "rules": [{ "name": "r", "resolver": "vote", "fallback": ["max"], "escalate": escalate }] });
     node.http.ask("PUT", "/v1/policies/timeout", &[], policy).await.ok();
-    assert_eq!(fs::read_to_string(dir.join("ash/store/FORMAT")).unwrap(), "folkmoot-store 7 sled\n");
+    assert_eq!(fs::read_to_string(dir.join("ash/store/FORMAT")).unwrap(), "folkmoot-store 8 sled\n");
     node.http.post("/v1/cluster/open-gate", json!({})).await.ok();
     node.stop().await;
     let mut node = launch(dir, "ash", "sled").start().await;
@@ -78,6 +78,20 @@ async fn quorum_fields_that_version_0_3_has_adopted_keep_their_values() {
         shows("r1").await;
         node.http.ask("PATCH", &format!("/v1/docs/{name}?durability=quorum"), &[], json!({ "rack": "r2" })).await.ok();
         shows("r2").await;
+    }
+}
+
+/// Neither node can open the gate, because a node does not vote from a copy of its directory.
+#[tokio::test]
+async fn a_node_joins_one_that_has_skipped_a_version_while_the_gate_is_closed() {
+    for version in ["0.2", "0.3"] {
+        let cluster = Cluster::empty().await;
+        let skipped = of_version(version, cluster.dir()).start().await;
+        skipped.http.put("notes/new", json!({ "n": 1 })).await.ok();
+        let invitation = skipped.cli(&["invite"]).await.ok();
+        let joined = launch(cluster.dir(), "oak", "sled").joining(invitation.trim()).start().await;
+        eventually("the document", async || joined.http.get("/v1/docs/notes/new").await.status, |it| *it == 200).await;
+        assert_eq!(joined.http.cluster().await["gate"]["open"], false);
     }
 }
 
@@ -115,9 +129,9 @@ fn recorded_votes_name_the_holders_of_locks() {
     }
 }
 
-/// A node with the recorded directory of version 0.2. Nobody has opened the gate of its cluster.
-pub fn of_version_0_2(dir: &Path) -> Launch {
-    unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/0.2"), "sled", dir);
+/// A node with the recorded directory of this version. Its gate is not open for any later one.
+pub fn of_version(version: &str, dir: &Path) -> Launch {
+    unpack(&Path::new(fixtures::ROOT).join(version), "sled", dir);
     launch(dir, "ash", "sled")
 }
 

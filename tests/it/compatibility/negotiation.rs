@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::harness::{Cluster, eventually};
 
 const FUTURE: Protocols = Protocols { oldest: 90, newest: 91 };
-const TOO_NEW: &str = "it speaks protocol versions 90 to 91, but this node speaks protocol versions 2 to 3: upgrade \
+const TOO_NEW: &str = "it speaks protocol versions 90 to 91, but this node speaks protocol versions 3 to 4: upgrade \
                        Folkmoot on this host";
 
 async fn transport(key: [u8; 32], protocols: Protocols, seeds: Vec<String>) -> (net::Handle, net::Events) {
@@ -38,8 +38,8 @@ async fn both_sides_choose_the_highest_common_version_or_name_the_older_host() {
 }
 
 #[tokio::test]
-async fn a_link_with_version_0_3_has_protocol_2_and_both_ends_learn_that() {
-    for (theirs, expected) in [(Protocols { oldest: 1, newest: 2 }, 2), (Protocols::SUPPORTED, 3)] {
+async fn a_link_with_version_0_4_has_protocol_3_and_both_ends_learn_that() {
+    for (theirs, expected) in [(Protocols { oldest: 2, newest: 3 }, 3), (Protocols::SUPPORTED, 4)] {
         let (ours, our_events) = transport([1; 32], Protocols::SUPPORTED, Vec::new()).await;
         let (_other, their_events) = transport([2; 32], theirs, ours.listen_addresses()).await;
         for events in &mut [our_events, their_events] {
@@ -53,17 +53,17 @@ async fn a_link_with_version_0_3_has_protocol_2_and_both_ends_learn_that() {
     }
 }
 
-/// Version 0.2 has the same code for offers, so the transport says what such a node would say.
+/// Version 0.3 has the same code for offers, so the transport says what such a node would say.
 #[tokio::test]
-async fn version_0_2_is_refused_and_both_ends_say_which_host_to_upgrade() {
+async fn version_0_3_is_refused_and_both_ends_say_which_host_to_upgrade() {
     let cluster = Cluster::start(1).await;
     let seeds = vec![cluster[0].address().to_owned()];
-    let (old, _events) = transport([1; 32], Protocols { oldest: 1, newest: 1 }, seeds).await;
+    let (old, _events) = transport([1; 32], Protocols { oldest: 1, newest: 2 }, seeds).await;
     eventually("the refusal", async || old.incompatible_peers(), |peers| !peers.is_empty()).await;
     let told = old.incompatible_peers();
     assert!(told[0].1.to_string().ends_with("upgrade Folkmoot on this host"), "{told:?}");
-    let reason = "it speaks protocol version 1, but this node speaks protocol versions 2 to 3: upgrade Folkmoot on \
-                  that host";
+    let reason = "it speaks protocol versions 1 to 2, but this node speaks protocol versions 3 to 4: upgrade \
+                  Folkmoot on that host";
     cluster[0].http.shows("/v1/cluster", |view| view["incompatible"][0]["reason"] == reason).await;
     eventually("the log", async || cluster[0].stderr().matches(reason).count(), |lines| *lines == 1).await;
     assert_eq!(old.statistics().links_up, 0);

@@ -1,5 +1,5 @@
 //! Upgrades a running cluster from the previous version, host by host, as the manual says. `just upgrade` builds that
-//! version, and names it in `FOLKMOOT_PREVIOUS`.
+//! version, and names it in `FOLKMOOT_PREVIOUS`. `FOLKMOOT_OUTDATED` names the version before it, which is refused.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,9 +11,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::files;
-use crate::harness::{
-    Cluster, Http, LIMIT, Launch, Node, Reaped, eventually, process, program_at, program_path, until,
-};
+use crate::harness::{Cluster, Http, Launch, Node, Reaped, eventually, process, program_at, program_path, until};
 
 const HOSTS: usize = 5;
 /// The host that is off during the upgrade.
@@ -140,6 +138,10 @@ fn previous(launch: Launch) -> Launch {
     Launch { program: PathBuf::from(std::env::var_os("FOLKMOOT_PREVIOUS").expect("set FOLKMOOT_PREVIOUS")), ..launch }
 }
 
+fn outdated(launch: Launch) -> Launch {
+    Launch { program: PathBuf::from(std::env::var_os("FOLKMOOT_OUTDATED").expect("set FOLKMOOT_OUTDATED")), ..launch }
+}
+
 async fn joining(member: &Node, dir: &Path, name: &str) -> Launch {
     Launch::new(dir, name, "sled").joining(member.cli(&["invite"]).await.ok().trim())
 }
@@ -157,7 +159,7 @@ async fn exchange_writes(one: &Node, other: &Node) {
 #[ignore = "needs the previous version: run `just upgrade`"]
 async fn the_previous_version_is_refused_until_its_gate_is_open() {
     let cluster = Cluster::empty().await;
-    let old = previous(files::of_version_0_2(cluster.dir())).start().await;
+    let old = previous(files::of_version("0.3", cluster.dir())).start().await;
     let new = joining(&old, cluster.dir(), "oak").await.start().await;
     let advice = "`folkmoot members open-gate --yes`";
     let has_advice = |view: &Value| view["incompatible"][0]["reason"].as_str().is_some_and(|it| it.contains(advice));
@@ -176,7 +178,7 @@ async fn the_previous_version_is_refused_until_its_gate_is_open() {
 async fn the_previous_version_joins_a_new_cluster_and_one_that_has_skipped_it() {
     let mut cluster = Cluster::start(1).await;
     cluster.launch(previous(cluster.next("sled"))).await;
-    let skipped = files::of_version_0_2(cluster.dir()).start().await;
+    let skipped = files::of_version("0.3", cluster.dir()).start().await;
     let joined = previous(joining(&skipped, cluster.dir(), "oak").await).start().await;
     for (new, old) in [(&cluster[0], &cluster[1]), (&skipped, &joined)] {
         old.http.shows("/v1/cluster", |view| view["gate"]["open"] == true).await;
@@ -217,7 +219,7 @@ async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
     let old = cluster[1].http.clone();
     let mut read = old.get("/v1/docs/notes/1?consistency=quorum").await.ok()["fields"].take();
     assert!(read == expected, "{:?}", read.as_object().map(|fields| Vec::from_iter(fields.keys())));
-    assert!(lock(&cluster[1]).await.failed(125).contains("upgrade this node"));
+    lock(&cluster[1]).await.ok();
     (read["seen"], expected["seen"]) = (json!(true), json!(true));
     old.put("notes/1", read).await.ok();
     cluster.agree().await;
@@ -226,12 +228,10 @@ async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
     cluster.agree().await;
     assert!(cluster[1].http.fields("notes/1").await == expected);
 
-    // Once the gate is open, a host cannot go back.
-    let (format, is_raised) = (cluster[1].launch.data_dir.join("store/FORMAT"), |it: &String| it.contains(" 8 "));
-    eventually("the new format", async || fs::read_to_string(&format).unwrap(), is_raised).await;
-    cluster[1].stop().await;
-    let refused = previous(cluster[1].launch.clone()).refused().await;
-    assert!(refused.failed(6).contains("has the format 8"));
+    // The formats are the same, so a host can go back.
+    let older = previous(cluster[1].launch.clone()).program;
+    restart_with(&mut cluster, 1, older).await;
+    assert!(cluster[1].http.fields("notes/1").await == expected);
 }
 
 #[tokio::test]
@@ -249,44 +249,44 @@ async fn the_previous_version_never_hands_out_a_blocked_task() {
     old.post("/v1/tasks/b/claim", claim.clone()).await.refused(409, "wrong-state");
 }
 
-/// Starts a node of the previous version that the cluster must refuse. It joins once the document is deleted.
-async fn is_refused_because_of(cluster: &Cluster, document: &str) {
-    let launch = previous(cluster.next("sled"));
-    assert!(launch.refused().await.failed(6).contains("upgrade Folkmoot on this host"));
+#[tokio::test]
+#[ignore = "needs the version before the previous one: run `just upgrade`"]
+async fn an_outdated_version_cannot_join_and_is_told_to_upgrade() {
+    let cluster = Cluster::start(1).await;
+    let refused = outdated(cluster.next("sled")).refused().await;
+    assert!(refused.failed(6).contains("upgrade Folkmoot on this host"));
     let has_advice = |view: &Value| view["incompatible"].to_string().contains("upgrade Folkmoot on that host");
     cluster[0].http.shows("/v1/cluster", has_advice).await;
-    cluster[0].http.delete(document).await.ok();
-    exchange_writes(&cluster[0], &launch.start().await).await;
 }
 
 #[tokio::test]
-#[ignore = "needs the previous version: run `just upgrade`"]
-async fn the_previous_version_is_refused_while_a_list_has_moves() {
-    let mut cluster = Cluster::start(1).await;
-    let http = cluster[0].http.clone();
-    http.ask("PUT", "/v1/schemas/lists", &[], json!({ "fields": { "l": { "type": "json" } } })).await.ok();
-    for list in [[1, 2, 3], [3, 1, 2]] {
-        http.put("lists/1", json!({ "l": list })).await.ok();
+#[ignore = "needs the version before the previous one: run `just upgrade`"]
+async fn an_outdated_cluster_works_again_once_all_hosts_are_upgraded() {
+    let mut cluster = Cluster::empty().await;
+    for _ in 0..3 {
+        cluster.launch(outdated(cluster.next("sled"))).await;
     }
-    cluster[0].stop().await;
-    cluster.restart(0).await;
-    is_refused_because_of(&cluster, "lists/1").await;
-}
-
-#[tokio::test]
-#[ignore = "needs the previous version: run `just upgrade`"]
-async fn the_previous_version_is_refused_while_a_counter_is_folded() {
-    let mut cluster = Cluster::start(1).await;
-    cluster.launch(cluster.next("sled").with("--ephemeral").with("--expire-after=5s").with("--forget-after=5s")).await;
-    cluster.all_joined().await;
-    cluster[1].cli(&["incr", "stats/all", "n", "5"]).await.ok();
+    cluster.voters(3).await;
+    cluster[0].http.put("notes/old", json!({ "n": 1 })).await.ok();
     cluster.agree().await;
-    let http = cluster[0].http.clone();
-    let etag = async || http.get("/v1/docs/stats/all").await.header("etag").to_owned();
-    let unfolded = etag().await;
-    cluster[1].kill();
-    until("the fold", PROGRESS_LIMIT, async || (etag().await != unfolded).then_some(()).ok_or_else(String::new)).await;
-    is_refused_because_of(&cluster, "stats/all").await;
+    for host in 0..3 {
+        cluster[host].stop().await;
+        cluster[host].launch.program = program_path();
+        cluster.restart(host).await;
+        if host == 0 {
+            let has_advice = |view: &Value| view["incompatible"].to_string().contains("upgrade Folkmoot on this host");
+            cluster[1].http.shows("/v1/cluster", has_advice).await;
+            cluster[1].http.put("notes/meanwhile", json!({ "n": 2 })).await.ok();
+        }
+    }
+    cluster.agree().await;
+    cluster[0].http.shows("/v1/cluster", |view| view["gate"]["open"] == true).await;
+    assert_eq!(cluster[0].http.fields("notes/old").await, json!({ "n": 1 }));
+    assert_eq!(cluster[0].http.fields("notes/meanwhile").await, json!({ "n": 2 }));
+
+    cluster[0].stop().await;
+    let refused = outdated(cluster[0].launch.clone()).refused().await;
+    assert!(refused.failed(6).contains("has the format 8"));
 }
 
 #[tokio::test]
@@ -328,7 +328,7 @@ async fn a_working_cluster_is_upgraded_host_by_host() {
     };
     let upgrades = async {
         work_goes_on(&cluster).await;
-        // A host can go back while the gate is closed.
+        // A host can go back.
         restart_with(&mut cluster, 0, program_path()).await;
         work_goes_on(&cluster).await;
         let older = cluster[1].launch.program.clone();
@@ -337,10 +337,9 @@ async fn a_working_cluster_is_upgraded_host_by_host() {
             restart_with(&mut cluster, host, program_path()).await;
             work_goes_on(&cluster).await;
         }
-        // By itself, the gate would wait an hour for the host that is off.
-        let closed = json!({ "open": false, "waits_for": [cluster[OFF].launch.name] });
-        cluster[0].http.shows("/v1/cluster", |view| view["gate"] == closed).await;
-        cluster[0].cli(&["members", "open-gate", "--yes"]).await.ok();
+        // Both versions have the same feature level, so the gate does not wait for the host that is off.
+        let open = json!({ "open": true, "waits_for": [] });
+        cluster[0].http.shows("/v1/cluster", |view| view["gate"] == open).await;
         cluster[0].http.delete("notes/deleted").await.ok();
         work_goes_on(&cluster).await;
         is_done.set(true);
@@ -354,9 +353,6 @@ async fn a_working_cluster_is_upgraded_host_by_host() {
     promised.tasks.extend(offline.tasks);
     promised.increments += offline.increments;
     cluster.restart(OFF).await;
-    let names_it = |view: &Value| view["alerts"].as_array().unwrap().iter().any(|it| it["kind"] == "outdated_member");
-    until("the alert", 2 * LIMIT, async || names_it(&hosts[0].cluster().await).then_some(()).ok_or_else(String::new))
-        .await;
     for task in &promised.tasks {
         hosts[0].shows(&format!("/v1/tasks/{task}"), |task| task["state"] == "done").await;
     }

@@ -79,7 +79,6 @@ impl Replica {
             versioning,
             drafts,
             saves_room: false,
-            is_gate_open: true,
             may_have_leftovers: true,
         };
         let mut ops = Ops { first: Dot::new(self.me, self.seq + 1), time, ops: Vec::new() };

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 fn edited(field: &Field, n: u8, new: &Json) -> Field {
-    field.after(n, set(&Cells { is_gate_open: true, ..field.cells() }, replica(n), new))
+    field.after(n, set(&field.cells(), replica(n), new))
 }
 
 #[test]
@@ -129,15 +129,13 @@ fn sorting_elements_without_names_undoes_no_removal() {
 }
 
 #[test]
-fn no_pointer_is_written_before_the_gate_opens() {
+fn a_move_and_a_new_order_both_write_a_pointer() {
     let first = edited(&Field::default(), 1, &json!([{"id": 1}, {"id": 2}]));
-    for is_gate_open in [false, true] {
-        let cells = Cells { is_gate_open, ..first.cells() };
-        let patched = edit(&cells, replica(1), None, &moving(0, 1, json!({"id": 1})), true);
-        for draft in [patched, set(&cells, replica(1), &json!([{"id": 2}, {"id": 1}]))] {
-            let document = AutoCommit::load(first.after(1, draft).cells().snapshots.live[0].value).unwrap();
-            assert_eq!(list::has_any_moves(&document), is_gate_open);
-        }
+    let cells = first.cells();
+    let patched = edit(&cells, replica(1), None, &moving(0, 1, json!({"id": 1})), true);
+    for draft in [patched, set(&cells, replica(1), &json!([{"id": 2}, {"id": 1}]))] {
+        let document = AutoCommit::load(first.after(1, draft).cells().snapshots.live[0].value).unwrap();
+        assert!(list::has_any_moves(&document));
     }
 }
 
@@ -172,7 +170,7 @@ proptest! {
             let inserts = then == 3;
             list.splice(to..to + usize::from(!inserts), value.clone());
             let edits = [moving(from, to, moved), vec![step(to, value, inserts)]].concat();
-            let draft = edit(&Cells { is_gate_open: true, ..field.cells() }, replica(1), None, &edits, true);
+            let draft = edit(&field.cells(), replica(1), None, &edits, true);
             field = field.after(1, draft);
             prop_assert_eq!(read(&field.cells()), Some(json!(list)));
         }

@@ -125,7 +125,6 @@ impl ReplicatedDocument {
             versioning: Versioning { tips: &Tips::default(), next_seq: replica.seq + 1, document: "a/1" },
             drafts: &Drafts::inline(),
             saves_room: false,
-            is_gate_open: true,
             may_have_leftovers: true,
         };
         let mut ops = Vec::new();

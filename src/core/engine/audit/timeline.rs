@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value as Json, json};
 
 use super::{Audit, Context};
-use crate::engine::members::gate::FEATURE_LEVEL;
 use crate::engine::vms::Move;
 use crate::history::audit::detail::HOSTS;
 use crate::history::audit::{Entry, Kind};
@@ -52,9 +51,7 @@ struct LeftOut {
 impl Audit {
     /// Records a routine event. It makes no signed head due, because every member sees the same event.
     pub(in crate::engine) fn record_event(&mut self, entry: Entry, cx: &mut Context<'_>) {
-        // Until the gate opens, this host can go back to version 0.3, which takes an unknown kind for damage.
-        let is_readable = entry.kind == Kind::MemberChanged || cx.membership.members().is_gate_open(FEATURE_LEVEL);
-        if self.awake && is_readable && self.timeline.admits(&entry, cx.now.mono_ms()) {
+        if self.awake && self.timeline.admits(&entry, cx.now.mono_ms()) {
             self.record_quietly(entry, cx);
         }
     }

@@ -18,9 +18,7 @@ pub const HEADER_BYTES_MAX: usize = 16 << 10;
 
 const MAGIC: [u8; 4] = *b"fkcp";
 const VERSION: u8 = 5;
-/// The format of version 0.3, which can restore a checkpoint until the gate opens.
-const VERSION_BEFORE_GATE: u8 = 4;
-/// The format of version 0.2. It has the same layout, but fewer kinds of entries.
+/// The format of version 0.2. It and that of 0.3 have the same layout, but fewer kinds of entries.
 const VERSION_MIN: u8 = 3;
 /// A block ends after the record that brings it to this size. LZ4 uses a smaller, faster table for blocks below 64 KiB.
 pub(super) const BLOCK_BYTES: usize = 56 << 10;
@@ -58,9 +56,6 @@ pub struct Header {
     pub missing: Vec<String>,
     /// When the node last reached the missing members, as far as it knows, in ms since 1970.
     pub last_seen_ms: BTreeMap<String, u64>,
-    /// True if version 0.3 must refuse the file. The version of the format stores this.
-    #[serde(skip)]
-    pub is_gate_open: bool,
 }
 
 impl Header {
@@ -188,7 +183,7 @@ impl FileWriter {
     pub(super) fn new(header: &Header) -> Self {
         let mut output = Writer::new();
         output.raw(&MAGIC);
-        output.u8(if header.is_gate_open { VERSION } else { VERSION_BEFORE_GATE });
+        output.u8(VERSION);
         let checksum = write_checked(&mut output, &header.encode(), 0);
         Self { output, checksum }
     }
@@ -237,9 +232,8 @@ impl<R: BufRead> FileReader<R> {
     pub fn open(input: R) -> Result<(Header, Self), CheckpointError> {
         let mut file = Self { input, checksum: 0, block: Vec::new(), position: 0 };
         let header = match (file.array::<4>(), file.array::<1>()) {
-            (Ok(MAGIC), Ok([version @ VERSION_MIN..=VERSION])) => {
-                let header = file.checked().ok().and_then(|header| decode_serde(&header).ok());
-                header.map(|header| Header { is_gate_open: version == VERSION, ..header })
+            (Ok(MAGIC), Ok([VERSION_MIN..=VERSION])) => {
+                file.checked().ok().and_then(|header| decode_serde(&header).ok())
             }
             (Ok(MAGIC), Ok([version @ 1..VERSION_MIN])) => return Err(CheckpointError::OlderFormat(version)),
             (Ok(MAGIC), Ok([version])) if version > VERSION => return Err(CheckpointError::NewerFormat(version)),

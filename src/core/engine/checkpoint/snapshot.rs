@@ -13,7 +13,6 @@ use crate::clock::ReplicaId;
 use crate::document::codec::encode_serde;
 use crate::engine::consensus::Consensus;
 use crate::engine::context::DataContext;
-use crate::engine::members::gate::FEATURE_LEVEL;
 use crate::engine::paxos::Registers;
 use crate::engine::state::{Named, ReplicaMark};
 use crate::engine::{Deferred, Loaded, Mutant};
@@ -73,7 +72,6 @@ impl Snapshot {
             token_max: consensus.token_max(),
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),
-            is_gate_open: true,
         };
         let (registers, replicas, parent, position) = Default::default();
         Ok(Snapshot { header, meta: state.meta_rows(), documents, registers, replicas, parent, position })
@@ -111,7 +109,6 @@ impl Snapshot {
             token_max,
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),
-            is_gate_open: cx.membership.members().is_gate_open(FEATURE_LEVEL),
         };
         let (parent, replicas) = (parent.cloned().unwrap_or_default(), cx.state.replica_mark());
         let (meta, registers) = (cx.state.meta_rows_since(&parent.replicas), registers.unwrap_or_default());

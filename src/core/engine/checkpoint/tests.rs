@@ -124,7 +124,7 @@ fn a_survey_needs_a_majority_and_finds_decisions_that_this_voter_missed() {
 }
 
 #[test]
-fn voters_send_only_the_registers_that_differ_except_to_the_previous_version() {
+fn voters_send_only_the_registers_that_differ() {
     let sent_bytes = |mut net: TestCluster| {
         net.settle();
         // These fill the first page. A voter may have another ballot for the set of voters, which is on the second.
@@ -142,7 +142,6 @@ fn voters_send_only_the_registers_that_differ_except_to_the_previous_version() {
     };
     // The ballot of one register has 48 bytes.
     assert!(sent_bytes(TestCluster::new(3)) < LISTED_MAX * 48 / 10);
-    assert!(sent_bytes(TestCluster::of_previous_level(3, Default::default())) > LISTED_MAX * 48);
 }
 
 #[test]
@@ -205,12 +204,9 @@ fn a_verification_notices_a_change_that_no_file_has() {
 }
 
 #[test]
-fn the_previous_version_reads_a_checkpoint_while_the_gate_is_closed() {
+fn a_checkpoint_has_the_format_of_version_0_4_also_while_the_gate_is_closed() {
     let mut net = TestCluster::of_previous_level(2, Default::default());
     net.upgrade(0);
-    net.settle();
-    assert!(take(&mut net, None, None).to_bytes().starts_with(b"fkcp\x04"));
-    net.upgrade(1);
     net.settle();
     assert!(take(&mut net, None, None).to_bytes().starts_with(b"fkcp\x05"));
 }

@@ -145,8 +145,8 @@ impl Conflicts {
     }
 
     /// Adds the changed rows of the ledger.
-    pub(in crate::engine) fn take_rows(&mut self, is_gate_open: bool, rows: &mut WriteBatch) {
-        let Rows { put, remove } = self.ledger.take_rows(is_gate_open);
+    pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) {
+        let Rows { put, remove } = self.ledger.take_rows();
         put.into_iter().for_each(|(key, row)| rows.put(Tree::History, key, row));
         remove.into_iter().for_each(|key| rows.remove(Tree::History, key));
     }

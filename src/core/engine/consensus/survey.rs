@@ -119,9 +119,8 @@ impl Consensus {
             digest = Some(page.digest());
         }
         for node in nodes {
-            let is_older = cx.peers.get(node).and_then(|peer| peer.established()).is_some_and(|it| it.is_to_0_3());
             let (survey, after) = (id.0, after.map(str::to_owned));
-            let question = match digest.filter(|_| !is_older) {
+            let question = match digest {
                 Some(digest) => BallotMessage::SurveyUnlessSame { survey, version, after, digest },
                 None => BallotMessage::Survey { survey, version, after },
             };

@@ -14,7 +14,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::expiry::{TURN_MS, WRITTEN_AT_ONCE};
-use super::gate::FEATURE_LEVEL;
 use super::member::{self, GONE_MS, Member};
 use super::{Membership, MembershipView};
 use crate::clock::{Dot, HybridTime, NodeId};
@@ -126,7 +125,7 @@ impl MembershipView<'_> {
     pub(in crate::engine) fn forgettings_due(&self, now: Now) -> Vec<(NodeId, Gone)> {
         let Countdowns { counted_ms, by_node, by_time } = &self.membership.countdowns;
         let is_idle = by_time.first().is_none_or(|(due_ms, _)| due_ms > counted_ms);
-        if is_idle || !self.members().is_gate_open(FEATURE_LEVEL) || !self.may_record_absences(now) {
+        if is_idle || !self.may_record_absences(now) {
             return Vec::new();
         }
         let voters = self.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();

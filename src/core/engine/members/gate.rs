@@ -1,8 +1,9 @@
 //! The gate keeps a cluster from writing what its older members cannot read. It governs writes, never reads.
 //!
-//! Each member announces its feature level in its member document: version 0.3 has level 1, and version 0.2 announced
-//! none. The gate is open up to some level, and that level only rises. A voter with a quorum opens it for this version
-//! when every member has the level or is away. An admin can open it earlier, and a new cluster starts open.
+//! Each member announces its feature level in its member document: version 0.4 has level 2, version 0.3 has level 1,
+//! and version 0.2 announced none. The gate is open up to some level, and that level only rises. A voter with a quorum
+//! opens it for this version when every member has the level or is away. An admin can open it earlier, and a new
+//! cluster starts open.
 //!
 //! A node records the level in its own member document, and the highest record counts. Clients cannot write these
 //! documents, and exports leave them out. An older member takes a higher record for its own level.
@@ -10,7 +11,7 @@
 //! This version writes at [`ASSUMED_LEVEL`] even without a record. [`inquiry`](super::inquiry) keeps these writes out
 //! of a cluster that is not ready for them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::member::{Member, Members};
 use super::{Membership, MembershipView};
@@ -21,7 +22,7 @@ use crate::engine::{Config, Now};
 /// The feature level of this version.
 pub const FEATURE_LEVEL: u64 = 2;
 /// The level that this version always uses, because it cannot write in any older way.
-pub const ASSUMED_LEVEL: u64 = 1;
+pub const ASSUMED_LEVEL: u64 = 2;
 /// The field of a member document with the member's feature level.
 pub const LEVEL: &str = "feature_level";
 /// The field of a member document with the level up to which the gate is open.
@@ -33,8 +34,8 @@ pub(in crate::engine) struct Gate {
     pub(super) opened: u64,
     /// The levels that member documents record, also those of members that have left.
     records: BTreeSet<(u64, NodeId)>,
-    /// The present members below the feature level.
-    outdated: BTreeSet<NodeId>,
+    /// The present members below the feature level, with their levels.
+    outdated: BTreeMap<NodeId, u64>,
 }
 
 /// The edit of a member document that opens the gate up to this level.
@@ -53,7 +54,9 @@ impl Gate {
         (0..=FEATURE_LEVEL).for_each(|level| _ = self.records.remove(&(level, node)));
         self.outdated.remove(&node);
         let Some(member) = member else { return };
-        self.outdated.extend((!member.left && member.feature_level < FEATURE_LEVEL).then_some(node));
+        if !member.left && member.feature_level < FEATURE_LEVEL {
+            self.outdated.insert(node, member.feature_level);
+        }
         self.records.insert((member.gate.min(FEATURE_LEVEL), node));
     }
 
@@ -64,19 +67,21 @@ impl Gate {
 
 impl Members {
     /// True if this node may write what only members of this feature level understand. Once true, it stays true.
+    ///
+    /// A feature must pass a constant with its own level. If it passed [`FEATURE_LEVEL`], the upgrade to the next
+    /// version would switch it off. Features up to [`ASSUMED_LEVEL`] do not ask.
     pub fn is_gate_open(&self, level: u64) -> bool {
-        level <= self.gate.opened.max(ASSUMED_LEVEL)
-    }
-
-    /// True if the gate is open for this version, and no present member is older. A new form of ordinary values waits
-    /// for this, because an older member could not follow its rules, or would be cut off.
-    pub fn are_all_upgraded(&self) -> bool {
-        self.is_gate_open(FEATURE_LEVEL) && self.gate.outdated.is_empty()
+        level <= self.gate.opened
     }
 
     /// The present members that run an older version, in the order of their ids.
     pub fn outdated(&self) -> impl Iterator<Item = NodeId> {
-        self.gate.outdated.iter().copied()
+        self.below_level(FEATURE_LEVEL)
+    }
+
+    /// The present members that lack this feature level, in the order of their ids.
+    pub fn below_level(&self, level: u64) -> impl Iterator<Item = NodeId> {
+        self.gate.outdated.iter().filter(move |(_, own)| **own < level).map(|(node, _)| *node)
     }
 
     /// True if the gate was opened for a level that the node has not announced. Such a node must not become a voter,
@@ -181,8 +186,11 @@ mod tests {
         let mut world = old(2);
         world.upgrade(0);
         world.settle();
-        assert!(world.replica(0).members().is_gate_open(1) && !world.replica(0).members().is_gate_open(2));
-        assert_eq!(world.get(1, &format!("members/{}", world.id(0)))[OPENED], 1);
+        let members = world.replica(0).members();
+        assert!(members.is_gate_open(FEATURE_LEVEL - 1) && !members.is_gate_open(FEATURE_LEVEL));
+        assert_eq!(Vec::from_iter(members.below_level(FEATURE_LEVEL)), [world.id(1)]);
+        assert_eq!(members.below_level(FEATURE_LEVEL - 1).count(), 0);
+        assert_eq!(world.get(1, &format!("members/{}", world.id(0)))[OPENED], FEATURE_LEVEL - 1);
     }
 
     #[test]
@@ -242,7 +250,7 @@ mod tests {
         world.restart(0, None);
         world.announce(0);
         world.settle();
-        assert_eq!(world.get(1, &format!("members/{}", world.id(0)))[OPENED], 1);
+        assert_eq!(world.get(1, &format!("members/{}", world.id(0)))[OPENED], FEATURE_LEVEL - 1);
         world.restart(1, None);
         assert!(world.replica(1).members().is_gate_open(FEATURE_LEVEL));
     }
@@ -257,28 +265,6 @@ mod tests {
         world.upgrade(2);
         world.run(20_000);
         assert_eq!(voters(&world, 0).len(), 3);
-    }
-
-    /// The writer has not heard of the old member yet, so its edit has ids.
-    #[test]
-    fn an_old_member_gets_an_edit_without_its_ids_and_agrees() {
-        let mut world = TestCluster::new(2);
-        world.put(0, "notes/1", serde_json::json!({ "n": 1 }));
-        world.settle();
-        world.partition(&[1], &[0]);
-        world.set(1, "notes/1", "n", 2);
-        world.old_nodes.insert(2);
-        world.cut.insert((1, 2));
-        let old = world.join_as("old");
-        world.run(5_000);
-        world.heal();
-        world.settle();
-        let has_ids = |node| {
-            let document = world.replica(node).state().document("notes/1").unwrap();
-            document.cells_of("n").any(crate::crdt::creation::may_have_edits)
-        };
-        assert!(has_ids(1) && !has_ids(old));
-        assert!(world.agree() && world.get(old, "notes/1")["n"] == 2);
     }
 
     /// The voter with the lowest id leads the changes of the voters, and an old one would choose any member.

@@ -1,31 +1,33 @@
-//! Finds out whether the [gate] of a peer of version 0.3 is open, before this node links with it.
+//! Finds out whether the [gate] of a peer of version 0.4 is open, before this node links with it.
 //!
-//! This version always writes at [`ASSUMED_LEVEL`]. A cluster whose gate is still closed may have members of version
-//! 0.2, which would misread these writes. So a node that knows no record of the gate looks for one at the peer first.
+//! This version always writes at [`ASSUMED_LEVEL`]. A cluster whose gate is still closed for that level may have members
+//! of version 0.3, which would misread these writes. So a node that knows no record of the level looks for one at the
+//! peer first.
 //!
-//! No message of version 0.3 tells the state of the gate. So this node asks for a catch-up, skips to the member
-//! documents, and keeps nothing. Meanwhile it leaves its own end of the link unestablished, and sends no ops, votes or
-//! heartbeats. If the peer has no record, this node asks again now and then. Once it knows of a record, it closes the
-//! link, and the next one is an ordinary link.
+//! Neither the offer nor any message of version 0.4 tells the state of the gate. So this node asks for a catch-up, skips
+//! to the member documents, and keeps nothing. Meanwhile it leaves its own end of the link unestablished, and sends no
+//! ops, votes or heartbeats. If the peer has no such record, this node asks again now and then. Once it knows of one,
+//! it closes the link, and the next one is an ordinary link.
 
 use super::gate::{self, ASSUMED_LEVEL, FEATURE_LEVEL};
 use super::membership::Context;
 use super::peer::Peers;
 use super::{Membership, member};
 use crate::clock::{Clock, NodeId};
+use crate::crdt::{Value, creation};
 use crate::document::CellKey;
 use crate::document::batch::OwnSlots;
 use crate::document::codec::DecodeError;
 use crate::document::view::EXISTENCE_KEY;
 use crate::engine::message::chunk::{CellName, read_cells};
-use crate::engine::message::{AskedClock, Compared, Goal, Message, PROTOCOL_OF_0_3};
+use crate::engine::message::{AskedClock, Compared, Goal, Message, PROTOCOL_OF_0_4};
 use crate::engine::{Config, Event, Output};
 
 /// Why this node refuses a peer, and what helps.
-pub const CLOSED: &str = "it runs version 0.3, and its gate is still closed: upgrade all members of version 0.2, or \
+pub const CLOSED: &str = "it runs version 0.4, and its gate is still closed: upgrade all members of version 0.3, or \
                           run `folkmoot members open-gate --yes` on that host";
 /// The reason for closing the link after an inquiry.
-pub const ENDED: &str = "the gate of version 0.3 is open, so the nodes link again";
+pub const ENDED: &str = "the gate of version 0.4 is open, so the nodes link again";
 /// The time between two questions, in ms.
 const PAUSE_MS: u64 = 2_000;
 
@@ -106,14 +108,14 @@ fn members_prefix() -> String {
     format!("{}/", member::COLLECTION)
 }
 
-/// Looks for a record in the cells of one chunk. `None` if a later chunk may have one.
+/// Looks for a record of [`ASSUMED_LEVEL`] in the cells of one chunk. `None` if a later chunk may have one.
 fn search(cells: &[u8]) -> Result<Option<Finding>, DecodeError> {
     let prefix = members_prefix();
     for cell in read_cells(cells, OwnSlots) {
         let (document, cell) = cell?;
         if document.starts_with(&prefix) {
             let is_gate = CellKey::decode(cell.key).is_some_and(|key| key.field == gate::OPENED);
-            if is_gate && cell.entries.iter().any(|staged| staged.entry.value.is_some()) {
+            if is_gate && cell.entries.iter().filter_map(|staged| staged.entry.value).any(has_assumed_level) {
                 return Ok(Some(Finding::Record));
             }
         } else if document > prefix.as_str() {
@@ -121,6 +123,11 @@ fn search(cells: &[u8]) -> Result<Option<Finding>, DecodeError> {
         }
     }
     Ok(None)
+}
+
+fn has_assumed_level(record: &[u8]) -> bool {
+    let level = Value::decode(creation::bare(record)).ok().and_then(|value| value.into_json().as_u64());
+    level.is_some_and(|level| level >= ASSUMED_LEVEL)
 }
 
 impl Peers {
@@ -134,7 +141,7 @@ impl Membership {
     /// Returns an inquiry if a link with this protocol must not be established yet.
     pub fn inquiry_for(&self, protocol: u16, config: &Config) -> Option<Inquiry> {
         let is_unsure = self.members.gate.opened < ASSUMED_LEVEL && gate::own_level(config) == FEATURE_LEVEL;
-        (protocol <= PROTOCOL_OF_0_3 && is_unsure).then(Inquiry::default)
+        (protocol <= PROTOCOL_OF_0_4 && is_unsure).then(Inquiry::default)
     }
 
     /// Handles a message that needs an established link, but came on another one.
@@ -175,13 +182,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::engine::Limits;
     use crate::engine::test_cluster::TestCluster;
 
     /// Fills several chunks before the member documents, and several after them.
     fn fill(world: &mut TestCluster) {
         for name in ["aa", "zz"].into_iter().flat_map(|collection| (0..40).map(move |n| format!("{collection}/{n}"))) {
-            world.put(0, &name, json!({ "gate": 1, "text": "x".repeat(30_000) }));
+            world.put(0, &name, json!({ "gate": ASSUMED_LEVEL, "text": "x".repeat(30_000) }));
         }
         world.settle();
     }
@@ -196,7 +202,7 @@ mod tests {
 
     #[test]
     fn a_peer_with_a_closed_gate_gets_nothing_until_an_admin_opens_it() {
-        let mut world = TestCluster::with_closed_gate(2);
+        let mut world = TestCluster::of_version_0_4(2, ASSUMED_LEVEL - 1);
         fill(&mut world);
         world.upgrade(1);
         world.put(1, "notes/new", json!({ "n": 1 }));
@@ -208,7 +214,7 @@ mod tests {
         assert_eq!((refused(&world, 1), refusals(&world, 1)), (vec![world.id(0)], 1));
         assert!(world.replica(0).view("notes/new").is_none() && world.replica(1).view("notes/old").is_none());
 
-        world.edit(0, &member::name(world.id(0)), gate::opening(1));
+        world.edit(0, &member::name(world.id(0)), gate::opening(ASSUMED_LEVEL));
         world.run(10_000);
         assert_eq!(refused(&world, 1), []);
         assert!(world.agree() && world.replica(0).view("notes/new").is_some());
@@ -216,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_new_node_does_not_join_while_the_gate_is_closed() {
-        let mut world = TestCluster::with_closed_gate(1);
+        let mut world = TestCluster::of_version_0_4(1, ASSUMED_LEVEL - 1);
         let new = world.join_as("new");
         world.run(10_000);
         assert_eq!(refused(&world, new), [world.id(0)]);
@@ -225,7 +231,7 @@ mod tests {
 
     #[test]
     fn a_new_node_joins_the_previous_version_and_fetches_the_data_once() {
-        let mut world = TestCluster::of_previous_level(1, Limits::default());
+        let mut world = TestCluster::of_version_0_4(1, ASSUMED_LEVEL);
         fill(&mut world);
         let (sent_bytes, new) = (world.sent_bytes, world.join_as("new"));
         world.run(5_000);
@@ -237,16 +243,15 @@ mod tests {
     /// The upgraded nodes have no quorum, so they cannot open the gate by themselves.
     #[test]
     fn nodes_without_a_record_link_with_each_other_and_let_the_previous_version_join() {
-        let mut world = TestCluster::with_closed_gate(5);
+        let mut world = TestCluster::of_version_0_4(5, ASSUMED_LEVEL - 1);
         world.run(20_000);
         world.partition(&[0, 1], &[2, 3, 4]);
         [0, 1].into_iter().for_each(|node| world.upgrade(node));
         world.put(0, "notes/a", json!({ "n": 1 }));
         world.run(5_000);
         assert!(world.replica(1).view("notes/a").is_some());
-        assert_eq!(world.replica(1).members().gate.opened, 0);
+        assert_eq!(world.replica(1).members().gate.opened, ASSUMED_LEVEL - 1);
 
-        world.old_levels_behind = 1;
         world.old_nodes.insert(5);
         world.cut.extend([(2, 5), (3, 5), (4, 5)]);
         let new = world.join_as("new");
@@ -259,6 +264,6 @@ mod tests {
         world.restart(new, None);
         world.run(10_000);
         assert!(world.replica(new).view("notes/a").is_some());
-        assert_eq!(world.replica(new).members().gate.opened, 1);
+        assert_eq!(world.replica(new).members().gate.recorded(), ASSUMED_LEVEL);
     }
 }

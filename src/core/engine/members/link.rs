@@ -77,10 +77,7 @@ impl Membership {
         });
         match (self.cluster(), hello.cluster) {
             (Some(ours), theirs) if theirs.is_none_or(|it| it == ours) && self.members.is_forgotten(&peer) => {
-                // Version 0.3 cannot decode the refusal. Its link is never established either.
-                if cx.peers.link_mut(&peer).is_some_and(|link| !link.is_to_0_3()) {
-                    refuse(peer, Refusal::Forgotten, cx);
-                }
+                refuse(peer, Refusal::Forgotten, cx);
             }
             (Some(ours), Some(theirs)) if ours == theirs => {
                 // If the peer was evicted, another node may have taken its name.

@@ -6,7 +6,7 @@
 //! | [`member`] | the documents that describe members |
 //! | `electorate` | the voters, and whether this node reaches a quorum |
 //! | [`gate`] | whether the cluster may use the features of this version |
-//! | [`inquiry`] | whether the gate of a peer of version 0.3 is open |
+//! | [`inquiry`] | whether the gate of a peer of version 0.4 is open |
 //! | [`peer`], [`link`] | the state of one peer; hello, heartbeats and reports on its link |
 //! | [`tree`], `topology` | which node forwards to which; the members that this node keeps links to |
 //! | `has_data` | whether this node has the data of its cluster |

@@ -10,7 +10,7 @@ use super::probes::{PROBE_MS, Probing};
 use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::engine::io::LinkId;
 use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
-use crate::engine::message::{Founding, MemberAttributes, Message, Overview, PROTOCOL, PROTOCOL_OF_0_3};
+use crate::engine::message::{Founding, MemberAttributes, Message, Overview, PROTOCOL};
 use crate::engine::outbox::Outbox;
 use crate::engine::paxos::{DurabilityEvidence, StoreId};
 use crate::engine::wire::messages::Wire;
@@ -403,11 +403,6 @@ impl Link {
     /// The bytes that were sent, but are not yet confirmed.
     pub fn window_bytes(&self) -> usize {
         self.window_bytes
-    }
-
-    /// True if the peer runs version 0.3.
-    pub fn is_to_0_3(&self) -> bool {
-        self.protocol <= PROTOCOL_OF_0_3
     }
 }
 

@@ -17,7 +17,7 @@ pub const GUARD: &str = "guard/";
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum QuorumRequest {
     Lock(LockChange),
-    /// Like `Lock`, and keeps track of the writes of the holders. It needs the gate.
+    /// Like `Lock`, and keeps track of the writes of the holders.
     Handover(LockChange, HandoverChange),
     Fields(FieldsChange),
     Voters(VotersChange),

@@ -4,7 +4,6 @@ use super::lend;
 use crate::clock::Clock;
 use crate::engine::disk::persistence::{FlushInfo, Persistence, Waiting};
 use crate::engine::members::MembershipView;
-use crate::engine::members::gate::FEATURE_LEVEL;
 use crate::engine::members::link::report_durable;
 use crate::engine::rows::persist::WriteBatch;
 use crate::engine::state::State;
@@ -59,8 +58,7 @@ impl Replica {
             return;
         }
         let mut rows = WriteBatch::default();
-        let is_gate_open = self.membership.members().is_gate_open(FEATURE_LEVEL);
-        self.conflicts.take_rows(is_gate_open, &mut rows);
+        self.conflicts.take_rows(&mut rows);
         self.audit.take_rows(&mut rows);
         self.fences.take_rows(&mut rows);
         self.membership.take_rows(&mut rows);

@@ -11,10 +11,9 @@ use crate::engine::consensus::Consensus;
 use crate::engine::gossip::live::Parked;
 use crate::engine::members::MembershipView;
 use crate::engine::members::fence::Fences;
-use crate::engine::members::gate::FEATURE_LEVEL;
 use crate::engine::members::member::Members;
-use crate::engine::members::peer::{Link, Peers};
-use crate::engine::message::{Beat, MemberAttributes, Message, PROTOCOL_OF_0_3, Round};
+use crate::engine::members::peer::Peers;
+use crate::engine::message::{Beat, MemberAttributes, Message, Round};
 use crate::engine::partition::Cuts;
 use crate::engine::sync::Synchronizer;
 use crate::engine::sync::asked::check_own_replica;
@@ -22,12 +21,10 @@ use crate::engine::sync::pull::Finished;
 use crate::engine::wire::base::Step;
 use crate::engine::wire::messages::on_announce;
 use crate::engine::{Event, LinkId, Liveness, Mutant, Now, Output, Replica};
-use crate::history::archive::Exchange;
 
 /// The time for which a node without a link is remembered although it is not a member, in ms. The document of a new
 /// member may still be on its way.
 const STRANGER_MS: u64 = 60_000;
-const UNREADABLE: &str = "it runs version 0.3, which cannot read folded counters or moves in `json` lists: upgrade it";
 
 impl Replica {
     /// The members that this node knows.
@@ -159,14 +156,6 @@ impl Replica {
     }
 
     pub(super) fn on_message(&mut self, peer: NodeId, link: LinkId, bytes: &[u8], now: Now) {
-        // The peer could get data only by asking for it, so this check comes in time.
-        let (oldest, is_older) = (self.state.oldest_protocol(), |it: &&mut Link| it.id == link && it.is_to_0_3());
-        if oldest > PROTOCOL_OF_0_3
-            && let Some(older) = self.peers.link_mut(&peer).filter(is_older)
-            && !std::mem::replace(&mut older.wire.is_broken, true)
-        {
-            return self.out.push(Output::Disconnect { peer, link, reason: UNREADABLE.into() });
-        }
         let Some(wire) = self.peers.wire(&peer, link) else { return };
         let mut whole = Vec::new();
         let (message, mut slots) = wire.receive(bytes, &mut whole);
@@ -266,7 +255,7 @@ impl Replica {
             Message::Copies { copies, clock } => {
                 self.membership.on_copies(peer, copies, &clock, &mut lend!(members, self, now));
             }
-            Message::Archive(message) => self.on_archive_message(peer, message, now),
+            Message::Archive(message) => self.out.push(Output::Archive { peer, message: message.to_vec() }),
             Message::Freed(freed) => self.drive(now, |consensus, cx| consensus.raise_freed(&freed, cx)),
             Message::Ballot(message) => {
                 message.check()?;
@@ -318,15 +307,6 @@ impl Replica {
         self.send_heartbeats(&[peer], Beat::Probe, now);
         self.update_liveness(now);
         self.drive(now, |consensus, cx| consensus.handle_peer_up(peer, cx));
-    }
-
-    /// Once the gate is open, the history can have values that version 0.3 would misread.
-    fn on_archive_message(&mut self, peer: NodeId, message: &[u8], now: Now) {
-        let is_older = self.peers.established(&peer).is_some_and(Link::is_to_0_3);
-        match (is_older && self.members().is_gate_open(FEATURE_LEVEL)).then(|| Exchange::refusal(message)).flatten() {
-            Some(refusal) => lend!(links, self, now).send(peer, &Message::Archive(&refusal)),
-            None => self.out.push(Output::Archive { peer, message: message.to_vec() }),
-        }
     }
 
     fn on_report(&mut self, peer: NodeId, report: &[(Slot, u64)], now: Now) {

@@ -36,7 +36,7 @@ use table::{Names, Table};
 
 use super::fingerprint::{self, Fingerprint, Shards};
 use super::hooks::{Hooks, Mutant};
-use super::message::{Digests, PROTOCOL_OF_0_3};
+use super::message::Digests;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
 use crate::crdt::cell::{apply_op, is_removed_shares};
 use crate::crdt::creation;
@@ -110,8 +110,6 @@ pub struct State {
     /// node, the sums in memory and on disk must be equal.
     tombstone_digest: u128,
     counts: Counts,
-    /// The number of entries that version 0.3 would misread.
-    newer_entries: usize,
     /// The size of all cells and names.
     content_bytes: usize,
     visible: BTreeMap<Box<str>, usize>,
@@ -415,9 +413,6 @@ impl State {
 
     /// Adds one entry to fingerprint, index and counts, or takes it out of them.
     fn account_entry(&mut self, at: u32, (key, cell_hash): (&[u8], u64), entry: &EntryRef<'_>, is_new: bool) {
-        if entry.value.is_some_and(|value| creation::is_newer(key, value)) {
-            self.newer_entries = if is_new { self.newer_entries + 1 } else { self.newer_entries - 1 };
-        }
         let hash = self.entry_hash(entry, key, cell_hash);
         let hash = if is_new { hash } else { hash.wrapping_neg() };
         let tombstones = usize::from(entry.value.is_none());
@@ -443,11 +438,6 @@ impl State {
         let replica = self.clock_digests().replica_hash(entry.dot.slot());
         let value = creation::plain(key, entry.value.unwrap_or_default());
         fingerprint::entry_hash(replica, entry.dot.seq(), cell_hash, entry.at, value)
-    }
-
-    /// The oldest version of the protocol whose nodes can read all entries.
-    pub fn oldest_protocol(&self) -> u16 {
-        if self.newer_entries == 0 { PROTOCOL_OF_0_3 } else { PROTOCOL_OF_0_3 + 1 }
     }
 
     /// Updates the index with the dots that are new since the last call. Call this after the last

@@ -10,7 +10,6 @@ use super::source::{Chunk, Group, Items, Source};
 use crate::clock::{Clock, NodeId};
 use crate::document::codec::Writer;
 use crate::engine::context::LinkContext;
-use crate::engine::members::peer::Link;
 use crate::engine::message::chunk::CellName;
 use crate::engine::message::{AskedClock, Compared, Goal, Message, Mode};
 use crate::engine::outgoing::send_live;
@@ -300,10 +299,9 @@ impl Server {
             latest: cx.state.latest(),
         };
         cx.send(peer, &start);
-        let is_plain = cx.peers.established(&peer).is_some_and(Link::is_to_0_3);
         let mut serve = Serve {
             session,
-            source: Source::new(theirs, mode != Mode::Incremental, is_plain),
+            source: Source::new(theirs, mode != Mode::Incremental),
             work: Some(Work::List(listing)),
             comparing,
             kept_until,

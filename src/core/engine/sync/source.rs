@@ -9,8 +9,7 @@ use super::iblt::Encoder;
 use super::large::LargeCell;
 use super::reuse::cell_item;
 use crate::clock::{Clock, ReplicaTable};
-use crate::crdt::creation;
-use crate::document::{CellRef, EntryRef};
+use crate::document::CellRef;
 use crate::engine::message::chunk::{CellName, ChunkWriter};
 use crate::engine::message::{Message, Piece};
 use crate::engine::state::compare::Scope;
@@ -32,8 +31,6 @@ pub(super) struct Source {
     /// The pieces of this cell come before the documents.
     large: Option<LargeCell>,
     choice: Choice,
-    /// True if the receiver needs the values in their [plain form](creation::plain).
-    is_plain: bool,
     /// The size of the documents in memory: of all, and of those that are done.
     total_bytes: usize,
     done_bytes: usize,
@@ -150,9 +147,8 @@ impl Choice {
 
 impl Source {
     /// `clock` is the receiver's clock. `is_all`: also send the cells that it covers.
-    pub fn new(clock: Clock, is_all: bool, is_plain: bool) -> Self {
+    pub fn new(clock: Clock, is_all: bool) -> Self {
         Self {
-            is_plain,
             groups: BinaryHeap::new(),
             unvisited: Vec::new(),
             from: Vec::new(),
@@ -280,8 +276,6 @@ impl Source {
                 if !self.choice.has(name, cell) {
                     continue;
                 }
-                let plain = self.is_plain.then(|| plain_entries(cell));
-                let cell = CellRef { packed: plain.as_deref().unwrap_or(cell.packed), ..cell };
                 if LargeCell::is_needed(cell, clock, chunk_bytes) {
                     self.large = Some(LargeCell::new(name, cell, clock, replicas));
                 } else {
@@ -299,12 +293,4 @@ impl Source {
         self.sent_bytes += chunk.writer.bytes.len() + self.large.as_ref().map_or(0, LargeCell::left_bytes);
         chunk.writer.bytes
     }
-}
-
-fn plain_entries(cell: CellRef<'_>) -> Vec<u8> {
-    let mut packed = Vec::with_capacity(cell.packed.len());
-    for entry in cell.entries() {
-        EntryRef { value: entry.value.map(|value| creation::plain(cell.key, value)), ..entry }.encode_into(&mut packed);
-    }
-    packed
 }

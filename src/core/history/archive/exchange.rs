@@ -293,12 +293,6 @@ impl Exchange {
         self.outputs.push(Output::Send { peer, message: encode_serde(&(id, message)) });
     }
 
-    /// The answer that refuses this message. `None` if it is no request.
-    pub fn refusal(message: &[u8]) -> Option<Vec<u8>> {
-        let (id, message) = decode::<(u64, Message)>(message).ok()?;
-        matches!(message, Message::Ask(_)).then(|| encode_serde(&(id, Message::Refused)))
-    }
-
     /// Ignores a message that is invalid or no longer expected.
     pub fn handle(&mut self, archive: &Archive, peer: NodeId, message: &[u8], now: &Surroundings) {
         let Ok((id, message)) = decode::<(u64, Message)>(message) else { return };
