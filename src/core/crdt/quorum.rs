@@ -26,7 +26,7 @@ impl<'a> Decided<'a> {
         [&self.version.to_le_bytes(), self.value.unwrap_or_default()].concat()
     }
 
-    fn decode(bytes: &'a [u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &'a [u8]) -> Option<Self> {
         let (version, value) = bytes.split_first_chunk::<VERSION>()?;
         Some(Self { version: u64::from_le_bytes(*version), value: Some(value).filter(|value| !value.is_empty()) })
     }

@@ -1,14 +1,46 @@
 //! Reads and writes the decisions of a quorum in a document.
 
+use super::leftovers;
 use super::packed::Document;
 use super::plan::PlannedOp;
 use crate::clock::ReplicaTable;
 use crate::crdt::cell::{CellKey, CellRef};
+use crate::crdt::creation::{Creations, Id};
 use crate::crdt::quorum::{Decided, latest, publish};
 use crate::crdt::{FieldKind, State};
 
 /// The decided field that names the [owners](crate::engine::consensus::owners) of the others.
 pub const OWNERS: &str = "\0";
+/// The first byte of the value of [`OWNERS`].
+pub const OWNERS_KIND: u8 = 0x3e;
+const OWNER_BYTES: usize = 19;
+
+/// Each owner in a value of [`OWNERS`]: the id of the creation, and the replica's key and the seq of its dot.
+pub fn decode_owners(owners: &[u8]) -> impl Iterator<Item = (Id, u64, u64)> {
+    owners.get(1..).unwrap_or_default().as_chunks::<OWNER_BYTES>().0.iter().filter_map(|owner| {
+        let (id, dot) = owner.split_first_chunk()?;
+        Some((*id, u64::from_le_bytes(*dot.first_chunk()?), u64::from_le_bytes(*dot.last_chunk()?)))
+    })
+}
+
+/// True if none of these owners is among the creations.
+pub fn are_foreign(owners: &[u8], creations: &Creations) -> bool {
+    creations.exclude(&Vec::from_iter(decode_owners(owners).map(|(id, ..)| id)))
+}
+
+/// True if the decisions in this document were made for a deleted one, whose deletion had not seen them.
+pub fn are_lost(document: &Document) -> bool {
+    let entries = document.cells_of(OWNERS).flat_map(|cell| cell.valued());
+    let latest = entries.filter_map(|entry| Decided::decode(entry.value?)).max();
+    let owners = latest.and_then(|decided| decided.value).filter(|owners| owners.starts_with(&[OWNERS_KIND]));
+    owners.is_some_and(|owners| are_foreign(owners, &leftovers::creations(document)))
+}
+
+/// True if this cell holds decisions.
+#[inline]
+pub fn is_decided(cell: CellRef<'_>) -> bool {
+    CellKey::tag_of(cell.key) == Some(FieldKind::Quorum.tag())
+}
 
 /// Plans the op that writes a decision into a document. Returns `None` if the document already has this decision or a
 /// later one.
@@ -20,6 +52,13 @@ pub fn plan_decided(
 ) -> Option<PlannedOp> {
     let key = CellKey { field, tag: FieldKind::Quorum.tag(), sub: b"" }.encode();
     Some(publish(&State::at(document, &key, replica_table), decided)?.at(key))
+}
+
+/// Plans the op that writes the latest decision for `field` once more, if the document has one.
+pub fn plan_again(document: &Document, replica_table: &ReplicaTable, field: &str) -> Option<PlannedOp> {
+    let key = CellKey { field, tag: FieldKind::Quorum.tag(), sub: b"" }.encode();
+    let state = State::of(document.cell(&key)?, replica_table);
+    Some(state.replace(latest(&state.live)?.encode()).at(key))
 }
 
 /// Returns the latest decision for each field of the document.

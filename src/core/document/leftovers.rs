@@ -2,14 +2,17 @@
 //!
 //! A deletion removes the entries that its node has seen. The entries of a concurrent edit stay in the hidden document.
 //! These *leftovers* are replicated state, so all nodes find the same lost edits in them. If somebody has
-//! created the document again, the ids of [`creation`] tell them apart from the new entries.
+//! created the document again, the ids of [`creation`] tell them apart from the new entries. Decisions have
+//! no ids, so their [owners](crate::engine::consensus::owners) tell whether all of them are leftovers.
 
 use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value as Json};
 
 use super::collections::{self, VM_FIELDS_OF_HOST};
+use super::decided::{self, is_decided};
 use super::expiry::MARK_KEY;
 use super::packed::Document;
 use super::path;
@@ -35,30 +38,40 @@ pub fn creations(document: &Document) -> Creations {
 /// Expiry marks and records of removed increments are left out, because they are freed by other rules.
 pub fn of(document: &Document) -> impl Iterator<Item = CellRef<'_>> {
     let (is_deleted, creations) = (is_deleted(document), creations(document));
+    let has_lost_decisions = decided::are_lost(document);
+    let is_all_lost = move |cell| is_deleted || has_lost_decisions && is_decided(cell);
     let cells = document.live_cells().filter(move |cell| match is_deleted {
         true => cell.key != MARK_KEY && !is_removed_shares(cell.key),
-        false => creation::may_have_edits(*cell),
+        false => creation::may_have_edits(*cell) || is_all_lost(*cell),
     });
     cells.flat_map(CellRef::singles).filter_map(move |(entry, cell)| {
-        (is_deleted && entry.value.is_some() || creations.is_lost(cell.key, &entry)).then_some(cell)
+        (is_all_lost(cell) && entry.value.is_some() || creations.is_lost(cell.key, &entry)).then_some(cell)
     })
 }
 
-/// True if this cell has an edit of an earlier document with the same name.
+/// True if this cell has an edit or a decision of an earlier document with the same name.
 #[inline]
 pub fn are_in(document: &Document, cell: CellRef<'_>) -> bool {
+    if is_decided(cell) {
+        return decided::are_lost(document);
+    }
     creation::may_have_edits(cell) && {
         let creations = creations(document);
         cell.entries().any(|entry| creations.is_lost(cell.key, &entry))
     }
 }
 
-/// The document without the edits of earlier documents with the same name.
+/// The document without the edits and decisions of earlier documents with the same name.
 pub fn without(document: &Document) -> Cow<'_, Document> {
     let (mut own, creations) = (Cow::Borrowed(document), creations(document));
-    for cell in document.live_cells().filter(|cell| cell.entries().any(|entry| creations.is_lost(cell.key, &entry))) {
+    let has_lost_decisions = LazyCell::new(|| decided::are_lost(document));
+    let is_lost = |cell: CellRef<'_>, entry: &EntryRef<'_>| match is_decided(cell) {
+        true => *has_lost_decisions,
+        false => creations.is_lost(cell.key, entry),
+    };
+    for cell in document.live_cells().filter(|cell| cell.entries().any(|entry| is_lost(*cell, &entry))) {
         let mut packed = Vec::new();
-        cell.entries().filter(|entry| !creations.is_lost(cell.key, entry)).for_each(|it| it.encode_into(&mut packed));
+        cell.entries().filter(|entry| !is_lost(cell, entry)).for_each(|it| it.encode_into(&mut packed));
         own.to_mut().put(cell.key, &packed);
     }
     own

@@ -100,6 +100,36 @@ async fn a_document_that_is_created_again_begins_without_decisions() {
     assert_eq!(host(&b, "?consistency=quorum").await, "elm");
 }
 
+/// The deleting node has seen either no decision, or an earlier one.
+#[tokio::test]
+async fn a_decision_beside_a_deletion_stays_out_of_the_next_document() {
+    let cluster = cluster(3).await;
+    let deciding = &cluster[0].http;
+    let deleting = &cluster[2].http;
+    let schema = json!({ "fields": { "host": { "type": "quorum" }, "rack": { "type": "quorum" } } });
+    deciding.ask("PUT", "/v1/schemas/machines", &[], schema).await.ok();
+    let all_show = async |expected: Value| {
+        cluster.agree().await;
+        for query in ["", "?consistency=quorum"] {
+            for node in &cluster.nodes {
+                assert_eq!(node.http.get(&format!("{VM}{query}")).await.ok()["fields"], expected, "{query}");
+            }
+        }
+    };
+    all_show(json!({ "cores": 2 })).await;
+    for (cores, host) in [(4, "ash"), (8, "oak")] {
+        cluster.partition(&[&[0, 1], &[2]]).await;
+        decide(deciding, "", json!({ "host": host })).await.ok();
+        deleting.delete("machines/7").await.ok();
+        deleting.put("machines/7", json!({ "cores": cores })).await.ok();
+        cluster.heal().await;
+        all_show(json!({ "cores": cores })).await;
+
+        decide(deciding, "", json!({ "rack": cores })).await.ok();
+        all_show(json!({ "cores": cores, "rack": cores })).await;
+    }
+}
+
 #[tokio::test]
 async fn a_quorum_write_to_a_locked_document_needs_the_token() {
     let cluster = cluster(3).await;

@@ -5,39 +5,65 @@
 //! with none of them, knows that the fields are those of a predecessor. It hides them, and clears them before its first
 //! decision. Any other node adds its own creations, because concurrent creations merge.
 //!
-//! The owners are a decided field with a name that no client can use, and a kind of value that no reader knows. So
-//! version 0.3 passes them on, and a freed register gets them back from the document.
+//! The owners are a decided field with a name that no client can use, and a kind of value that no reader knows. So a
+//! freed register gets them back from the document. They are written into the document together with each decision. If
+//! a concurrent deletion misses these entries, the owners show that they are [lost](decided::are_lost).
+//!
+//! Version 0.4 began the owners with `3f`. If a document has such owners, their fields are its own, whichever creations
+//! they name: version 0.3 has copied fields into successors and decided on them, and its entries look like lost ones.
 //!
 //! ```text
-//! owners   3f | owner…
+//! owners   3e | owner…
 //! owner    the id of a creation | the key of a replica u64 | seq u64      the dot is that of an existence entry
 //! ```
 
 use crate::clock::Dot;
-use crate::crdt::creation::{self, Id};
-use crate::document::decided::{OWNERS, published};
+use crate::crdt::creation;
+use crate::crdt::quorum::Decided;
+use crate::document::decided::{
+    self, OWNERS, OWNERS_KIND, are_foreign, decode_owners, plan_again, plan_decided, published,
+};
+use crate::document::plan::PlannedOp;
 use crate::document::view::EXISTENCE_KEY;
-use crate::document::{Address, collections, exists, leftovers};
+use crate::document::{Address, Document, collections, exists, leftovers};
 use crate::engine::paxos::lock::RequestId;
 use crate::engine::paxos::{FieldValue, Fields, FieldsChange};
 use crate::engine::state::State;
-
-const KIND: u8 = 0x3f;
-const OWNER_BYTES: usize = 19;
 
 /// True if these fields were decided for a deleted document, and another one has its name now.
 pub fn are_of_predecessor(name: &str, fields: &Fields, state: &State) -> bool {
     let Some((owners, document)) = fields.get(OWNERS).zip(state.document(name).filter(|it| exists(it))) else {
         return false;
     };
-    let is_seen = |(_, key, seq): (Id, u64, u64)| {
+    let is_kept_from_0_4 = || !owners.starts_with(&[OWNERS_KIND]) && shown(document, state) == Some(owners);
+    are_foreign(owners, &leftovers::creations(document)) && are_seen(owners, state) && !is_kept_from_0_4()
+}
+
+/// True if this node has received all these creations.
+fn are_seen(owners: &[u8], state: &State) -> bool {
+    decode_owners(owners).all(|(_, key, seq)| {
         let slot = state.replica_table().slot_of_key(key).filter(|_| seq <= Dot::SEQ_MAX);
         slot.is_some_and(|slot| state.clock().covers(Dot::new(slot, seq)))
-    };
-    // A node of version 0.3 takes the old fields over, and may then decide on them.
-    let is_adopted = published(document, state.replica_table(), OWNERS).is_some_and(|it| it.value == Some(owners));
-    let ids = Vec::from_iter(decode(owners).map(|(id, ..)| id));
-    leftovers::creations(document).exclude(&ids) && decode(owners).all(is_seen) && !is_adopted
+    })
+}
+
+/// The owners of the decisions that readers see in the document.
+fn shown<'d>(document: &'d Document, state: &State) -> Option<&'d [u8]> {
+    published(document, state.replica_table(), OWNERS)?.value.filter(|_| !decided::are_lost(document))
+}
+
+/// The op that writes the owners into the document, if it is due. `has_news`: other decided fields are written now.
+pub(super) fn plan(document: &Document, fields: &Fields, has_news: bool, state: &State) -> Option<PlannedOp> {
+    let (_, owners) = fields.iter().find(|(field, _)| *field == OWNERS)?;
+    let owners = Decided { version: owners.version, value: owners.value.as_deref() };
+    // They name a concurrent creation that is still on its way. Until it arrives, they would hide the other fields.
+    let are_early = |owners| are_foreign(owners, &leftovers::creations(document)) && !are_seen(owners, state);
+    if owners.value.is_some_and(are_early) {
+        return None;
+    }
+    let must_repeat = has_news && owners.value.is_some();
+    let again = || must_repeat.then(|| plan_again(document, state.replica_table(), OWNERS)).flatten();
+    plan_decided(document, state.replica_table(), OWNERS, &owners).or_else(again)
 }
 
 /// Makes the change add this node's document to the owners. It then fails unless the owners are still those in
@@ -51,8 +77,7 @@ pub fn tie(mut change: FieldsChange, address: &Address, known: Option<&Fields>, 
         change.set.push((OWNERS.to_owned(), None));
         return change;
     };
-    let own = published(document, state.replica_table(), OWNERS).and_then(|decided| decided.value);
-    let before = known.map_or(own, |known| known.get(OWNERS));
+    let before = known.map_or_else(|| shown(document, state), |known| known.get(OWNERS));
     change.tests.insert(0, (OWNERS.to_owned(), before.map(<[u8]>::to_vec)));
     change.set.push((OWNERS.to_owned(), with_own(before, address.as_str(), state)));
     change
@@ -70,12 +95,13 @@ pub fn clearing(request: RequestId, token: Option<u64>, name: &str, old: &Fields
 }
 
 fn with_own(owners: Option<&[u8]>, name: &str, state: &State) -> FieldValue {
-    let mut all = owners.map_or_else(|| vec![KIND], <[u8]>::to_vec);
+    let mut all = vec![OWNERS_KIND];
+    all.extend(owners.and_then(|owners| owners.get(1..)).unwrap_or_default());
     let existence = state.document(name).and_then(|document| document.cell(EXISTENCE_KEY));
     for entry in existence.iter().flat_map(|cell| cell.valued()) {
         let key = state.replica_table().id(entry.dot.slot()).key();
         for id in creation::split(EXISTENCE_KEY, entry.value.unwrap_or_default()).0 {
-            if !decode(&all).any(|(known, ..)| known == *id) {
+            if !decode_owners(&all).any(|(known, ..)| known == *id) {
                 all.extend([&id[..], &key.to_le_bytes(), &entry.dot.seq().to_le_bytes()].concat());
             }
         }
@@ -83,9 +109,38 @@ fn with_own(owners: Option<&[u8]>, name: &str, state: &State) -> FieldValue {
     (all.len() > 1).then_some(all)
 }
 
-fn decode(owners: &[u8]) -> impl Iterator<Item = (Id, u64, u64)> {
-    owners.get(1..).unwrap_or_default().as_chunks::<OWNER_BYTES>().0.iter().filter_map(|owner| {
-        let (id, dot) = owner.split_first_chunk()?;
-        Some((*id, u64::from_le_bytes(*dot.first_chunk()?), u64::from_le_bytes(*dot.last_chunk()?)))
-    })
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::crdt::Value;
+    use crate::document::CellKey;
+    use crate::engine::consensus::publish::unpublished;
+    use crate::engine::paxos::{FieldsOutcome, Guard};
+    use crate::engine::test_cluster::TestCluster;
+
+    const NAME: &str = "machines/7";
+
+    /// A node can learn of a decision from the voters before it has the creation for which they made it.
+    #[test]
+    fn the_owners_are_not_written_before_their_creation_has_arrived() {
+        let mut world = TestCluster::new(2);
+        world.partition(&[0], &[1]);
+        world.put(0, NAME, json!({}));
+        world.put(1, NAME, json!({}));
+        let set = vec![("host".to_owned(), Some(Value::Str("ash".into()).encode()))];
+        let change = FieldsChange { set, ..FieldsChange::read(RequestId(1)) };
+        let change = tie(change, &Address::parse(NAME).unwrap(), None, world.replica(0).state());
+        let mut guard = Guard::default();
+        assert_eq!(change.apply(&mut guard), FieldsOutcome::Done);
+        let written = |world: &TestCluster| {
+            let ops = unpublished(NAME, &guard.fields, world.replica(1).state());
+            Vec::from_iter(ops.iter().map(|op| CellKey::decode(&op.key).unwrap().field.to_owned()))
+        };
+        assert_eq!(written(&world), ["host"]);
+        world.heal();
+        world.settle();
+        assert_eq!(written(&world), ["host", OWNERS]);
+    }
 }

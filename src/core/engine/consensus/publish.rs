@@ -4,10 +4,10 @@
 //! later that the accepted value is in the document. If the value is missing, the voter asks a quorum for the decided
 //! value and writes it.
 
-use super::owners::are_of_predecessor;
+use super::owners::{self, are_of_predecessor};
 use super::{Consensus, Context};
 use crate::crdt::quorum::Decided;
-use crate::document::decided::plan_decided;
+use crate::document::decided::{OWNERS, plan_decided};
 use crate::document::plan::PlannedOp;
 use crate::document::view::exists;
 use crate::engine::io::Now;
@@ -21,11 +21,13 @@ use crate::engine::state::State;
 pub fn unpublished(name: &str, fields: &Fields, state: &State) -> Vec<PlannedOp> {
     let document = state.document(name).filter(|it| exists(it) && !are_of_predecessor(name, fields, state));
     let Some(document) = document else { return Vec::new() };
-    let planned = fields.iter().filter_map(|(field, decided)| {
+    let planned = fields.iter().filter(|(field, _)| *field != OWNERS).filter_map(|(field, decided)| {
         let decided = Decided { version: decided.version, value: decided.value.as_deref() };
         plan_decided(document, state.replica_table(), field, &decided)
     });
-    planned.collect()
+    let mut ops = Vec::from_iter(planned);
+    ops.extend(owners::plan(document, fields, !ops.is_empty(), state));
+    ops
 }
 
 impl Consensus {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use super::{State, Stored};
 use crate::crdt::cell::is_removed_shares;
 use crate::crdt::creation::Creations;
+use crate::document::decided::is_decided;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellRef, Document, leftovers};
 
@@ -53,7 +54,9 @@ impl Leftovers {
         if new.key == EXISTENCE_KEY {
             return old.has_value() && Creations::of(old) != Creations::of(new);
         }
-        leftovers::are_in(&stored.document, new) || self.has(&stored.name) && leftovers::are_in(&stored.document, old)
+        // The document has changed already, so it no longer tells whether an old decision was lost.
+        let was_lost = || is_decided(old) || leftovers::are_in(&stored.document, old);
+        leftovers::are_in(&stored.document, new) || self.has(&stored.name) && was_lost()
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
