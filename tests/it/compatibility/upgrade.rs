@@ -1,5 +1,6 @@
-//! Upgrades a running cluster from the previous version, host by host, as the manual says. `just upgrade` builds that
-//! version, and names it in `FOLKMOOT_PREVIOUS`. `FOLKMOOT_OUTDATED` names the version before it, which is refused.
+//! Upgrades a running cluster from the previous version, host by host, as the manual says. `just deep compatibility`
+//! builds that version, and names it in `FOLKMOOT_PREVIOUS`. `FOLKMOOT_OUTDATED` names the version before it, which is
+//! refused.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -156,7 +157,7 @@ async fn exchange_writes(one: &Node, other: &Node) {
 }
 
 #[tokio::test]
-#[ignore = "needs the previous version: run `just upgrade`"]
+#[ignore = "needs the previous version: run `just deep compatibility`"]
 async fn the_previous_version_is_refused_until_its_gate_is_open() {
     let cluster = Cluster::empty().await;
     let old = previous(files::of_version("0.3", cluster.dir())).start().await;
@@ -174,7 +175,7 @@ async fn the_previous_version_is_refused_until_its_gate_is_open() {
 }
 
 #[tokio::test]
-#[ignore = "needs the previous version: run `just upgrade`"]
+#[ignore = "needs the previous version: run `just deep compatibility`"]
 async fn the_previous_version_joins_a_new_cluster_and_one_that_has_skipped_it() {
     let mut cluster = Cluster::start(1).await;
     cluster.launch(previous(cluster.next("sled"))).await;
@@ -187,7 +188,7 @@ async fn the_previous_version_joins_a_new_cluster_and_one_that_has_skipped_it() 
 }
 
 #[tokio::test]
-#[ignore = "needs the previous version: run `just upgrade`"]
+#[ignore = "needs the previous version: run `just deep compatibility`"]
 async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
     let mut cluster = Cluster::start(1).await;
     let new = cluster[0].http.clone();
@@ -235,7 +236,7 @@ async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
 }
 
 #[tokio::test]
-#[ignore = "needs the previous version: run `just upgrade`"]
+#[ignore = "needs the previous version: run `just deep compatibility`"]
 async fn the_previous_version_never_hands_out_a_blocked_task() {
     let mut cluster = Cluster::voting(1).await;
     cluster[0].http.post("/v1/tasks/a", json!({ "queue": "other" })).await.ok();
@@ -250,7 +251,7 @@ async fn the_previous_version_never_hands_out_a_blocked_task() {
 }
 
 #[tokio::test]
-#[ignore = "needs the version before the previous one: run `just upgrade`"]
+#[ignore = "needs the version before the previous one: run `just deep compatibility`"]
 async fn an_outdated_version_cannot_join_and_is_told_to_upgrade() {
     let cluster = Cluster::start(1).await;
     let refused = outdated(cluster.next("sled")).refused().await;
@@ -260,7 +261,7 @@ async fn an_outdated_version_cannot_join_and_is_told_to_upgrade() {
 }
 
 #[tokio::test]
-#[ignore = "needs the version before the previous one: run `just upgrade`"]
+#[ignore = "needs the version before the previous one: run `just deep compatibility`"]
 async fn an_outdated_cluster_works_again_once_all_hosts_are_upgraded() {
     let mut cluster = Cluster::empty().await;
     for _ in 0..3 {
@@ -290,7 +291,7 @@ async fn an_outdated_cluster_works_again_once_all_hosts_are_upgraded() {
 }
 
 #[tokio::test]
-#[ignore = "needs the previous version: run `just upgrade`"]
+#[ignore = "needs the previous version: run `just deep compatibility`"]
 async fn a_working_cluster_is_upgraded_host_by_host() {
     let mut cluster = Cluster::busy().await;
     for host in 0..=OFF {
