@@ -1,5 +1,5 @@
-//! Entry points for the fuzzer in `tests/fuzz/`. They call all readers of untrusted bytes. Ordinary tests also run them on
-//! the inputs in `tests/fuzz/corpus/`.
+//! Entry points for the fuzzer in `tests/fuzz/`. They call all readers of untrusted bytes. Ordinary tests also run them
+//! on the inputs in `tests/fuzz/corpus/`.
 //!
 //! No reader may panic, or take more memory than its input and the engine's limits allow.
 

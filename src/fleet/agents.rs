@@ -1,4 +1,5 @@
-//! Agents that work together on one task: their states and their data.
+//! The documents of agents, and the edits with which an agent joins a task, reports its state and data, and leaves. An
+//! *agent* is one of several programs, such as AI agents, that work together on one task.
 //!
 //! Each agent has one document, `tasks/<task>/agents/<agent>`, and is its only writer. So conflicts occur only if two
 //! programs run as the same agent. In that case, both values stay visible.
@@ -12,7 +13,7 @@
 //! The field names start with `agent_` because the schema of `tasks` also covers these documents, and a task has its
 //! own `state`.
 //!
-//! Their [`messages`](super::messages) are in the mailboxes of the task.
+//! The agents exchange [`messages`](super::messages) through the mailboxes of their task.
 
 pub use folkmoot_base::agents::{Agent, AgentChange, LEFT};
 use folkmoot_core::document::{Address, AddressError, Edit};

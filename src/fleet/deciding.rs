@@ -1,4 +1,5 @@
-//! A decided field changes only if a majority of the voters agrees. The voters make one decision at a time.
+//! Reads and changes the *decided* fields of a document, which have the type `quorum`. Such a field does not merge: it
+//! changes only if a majority of the voters agrees, and the voters make one decision at a time.
 
 use folkmoot_core::crdt::Value;
 use folkmoot_core::document::Address;
@@ -15,10 +16,12 @@ use super::host::Host;
 use super::leases::{Grant, not_held};
 use super::write::Reserved;
 
-/// A decision is tried again only if another node has just decided for its own creation of the document.
+/// The maximum number of tries for one decision. A decision is tried again only if another node has just decided for
+/// its own creation of the document.
 const OWNER_TRIES_MAX: usize = 64;
 
-/// The result of a decision about a document.
+/// The state of a document's quorum fields after the voters have changed or read them, and the grant of the document's
+/// lock if the request took it.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Decided<T> {

@@ -1,4 +1,5 @@
-//! Restores a lost cluster from a checkpoint. VMs, tasks and capacity follow the same rules as in an import.
+//! Restores a lost cluster from a checkpoint. The hosts and reservations of the old cluster no longer count, so VMs,
+//! tasks and capacity are reset by the same rules as in an import.
 
 use std::sync::Arc;
 

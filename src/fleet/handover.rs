@@ -1,8 +1,10 @@
-//! A lock or a task brings the writes of its earlier holders with it.
+//! Makes sure that the new holder of a lock or a task can read what the earlier holders wrote. The grant comes from the
+//! voters, but ordinary writes spread by gossip, so they could arrive later than the grant.
 //!
-//! A renewal or a release stores a session token at the voters. The node that gets the next grant waits until it has
-//! these writes, and only then tells its client. So a program without a session reads them too. If the writes do not
-//! come in time, or if a lease has run out, the grant says that writes may be missing.
+//! A renewal or a release therefore stores a session token, which names the holder's writes, at the voters. The node
+//! that gets the next grant waits until it has these writes, and only then tells its client. So a program without a
+//! session reads them too. If the writes do not come in time, or if a lease has run out, the grant says that writes may
+//! be missing.
 
 use std::time::Duration;
 
@@ -29,7 +31,8 @@ pub(crate) fn request<H: Host>(host: &H, name: &str, change: LockChange) -> Quor
         LockChange::Renew { .. } | LockChange::Release { .. } => host.look(|replica| {
             let replaces = replica.ballots().last_seen(name).unwrap_or_default().handover.writes;
             let mut next = replica.sessions().hand_over(&replaces, host.session());
-            // The release can still confirm what this node lacks. Without a release, the next holder is warned anyway.
+            // If this node lacks some of the holder's writes, the release can still confirm them. So only a release
+            // marks the handover as incomplete. Without a release, the next holder is warned anyway.
             next.is_incomplete &= matches!(change, LockChange::Release { .. });
             HandoverChange { replaces, next }
         }),

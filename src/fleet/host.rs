@@ -27,11 +27,13 @@ use super::write::{Broken, WriteError};
 /// The number of names that [`Host::names`] reads under one hold of the lock.
 const NAMES_AT_ONCE: usize = 1_024;
 
-/// Some changes were dropped before they were read. Read everything again.
+/// The error of a reader that follows the changes of documents and was too slow: the node has dropped some changes
+/// before they were read. The reader must read all its documents again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FellBehind;
 
-/// A node, as workflows see it.
+/// Everything that a workflow needs from the node that runs it: time, unique ids, the replica, the voters and the disk.
+/// A real node and the simulator both implement this trait, so both run the same workflows.
 pub trait Host: Clone + Debug + Send + Sync + 'static {
     /// The time of a monotonic clock.
     type Time: Copy

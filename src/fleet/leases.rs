@@ -1,4 +1,5 @@
-//! Locks from the holder's side. The token makes a lock safe. The lease frees the lock if its holder is lost.
+//! Reads and renews the leases of locks, tasks and VMs through the voters, and tells when a lease has run out. The
+//! fencing token is what makes a lock safe. The lease only frees the lock if its holder is lost.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use super::host::Host;
 /// The first voter acts on an expired lease at once. Each further voter waits this much longer than the one before.
 const APART_US: u64 = 1_000_000;
 
-/// Names a lease that has run out. After a further renewal, the name no longer applies.
+/// Identifies a lease that has run out, by its fencing token and its count of renewals. If the holder renews the lease
+/// after all, the count rises, and this value no longer matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseEnd {
     /// The fencing token of the holder.
@@ -41,7 +43,8 @@ pub async fn ask_lock<H: Host>(host: &H, name: &str, change: LockChange) -> Resu
     }
 }
 
-/// What an answer of the voters tells about the lease of a lock, a task or a VM. Tests tell their stories from this.
+/// A log record of the state of a lease, taken from an answer of the voters about a lock, a task or a VM. Tests use
+/// these records to reconstruct who held which lease, and when.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LeaseNews {
     /// The name of the lock, or of the document.
@@ -101,8 +104,9 @@ pub fn lease_of<H: Host>(host: &H, name: &str, recorded: Option<LeaseEnd>) -> Le
     })
 }
 
-/// The end of the last lease that this node has seen on the lock, if this node has timed that end or a voter has
-/// `recorded` it. Right after [`read_lock`], this is the answer of the voters, also at a member that does not vote.
+/// Returns the end of the last lease that this node has seen on the lock. The lease counts as ended if this node's own
+/// timer for it has run out, or if a voter has `recorded` its end. Right after [`read_lock`], this is the answer of the
+/// voters, also at a member that does not vote.
 pub fn lease_end(replica: &Replica, name: &str, recorded: Option<LeaseEnd>, now_us: u64) -> Option<LeaseEnd> {
     let ended_by = |at_us: u64| {
         let Expired { token, renewal, .. } = replica.ballots().watch().expired(name, at_us)?;
@@ -141,7 +145,8 @@ pub async fn renew<H: Host>(host: &H, name: &str, token: u64) -> Result<Grant<H:
     Ok(Grant::new(name, &held.holder, token, expires))
 }
 
-/// Renews a lease through the voters that this host reaches.
+/// The [`Renewer`] with which a [`LeaseKeeper`] runs inside a node: it takes the time from the [`Host`], and renews the
+/// lease by asking the voters.
 #[derive(Debug, Clone)]
 pub struct HostRenewer<H>(pub H);
 

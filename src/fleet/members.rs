@@ -1,4 +1,5 @@
-//! Evicts a lost member. [`eviction`](folkmoot_core::engine::members::eviction) has the rules.
+//! The workflow that evicts a lost member from the cluster: it asks a quorum, and then records the departure.
+//! [`eviction`](folkmoot_core::engine::members::eviction) has the rules.
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::members::eviction::{NotAgreed, NotLost};
@@ -12,7 +13,7 @@ use crate::write::WriteError;
 /// The reason why a member was not evicted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EvictError {
-    /// The voters were not asked.
+    /// The member does not count as lost, so the voters were not asked.
     #[error(transparent)]
     NotLost(#[from] NotLost),
     /// The voters did not confirm the eviction.

@@ -1,9 +1,9 @@
 //! Tells whether a worker or an agent is alive, without a write for each heartbeat.
 //!
 //! The node that gets the heartbeats writes once when the worker appears, and once when it falls silent. In between,
-//! the worker is alive while that start of the node
-//! [is at work](folkmoot_core::engine::members::MembershipView::is_at_work). Each node has its own key in a map, so a
-//! worker can move between nodes:
+//! the worker counts as alive while that incarnation of the node
+//! [is at work](folkmoot_core::engine::members::MembershipView::is_at_work), which means that it runs, can be reached
+//! and can write. Each node has its own key in a map, so a worker can move between nodes:
 //!
 //! | value | meaning |
 //! |---|---|
@@ -24,16 +24,18 @@ use serde_json::{Map, Value as Json};
 use crate::host::locked;
 use crate::{agents, workers};
 
-/// The fields in which a kind of document has its presence.
+/// The names of the two fields in which the document of a worker or an agent records whether it is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Presence {
-    /// The time of the last heartbeat that was written. Its time to live is the longest silence.
+    /// The field with the time of the last heartbeat that was written. Its time to live is the longest silence that
+    /// still counts as alive.
     pub heartbeat: &'static str,
-    /// The map of the nodes.
+    /// The map field in which each node records whether it gets the heartbeats.
     pub nodes: &'static str,
 }
 
-/// The writes that a heartbeat needs. [`Contacts::note`] turns it into edits.
+/// What this node must write for a heartbeat that has just arrived: that the worker or agent has appeared, or nothing
+/// if this node has already recorded that. [`Contacts::note`] adds it to the edits of the request.
 #[derive(Clone, Debug)]
 pub struct Due {
     presence: Presence,
@@ -67,7 +69,7 @@ impl Presence {
         self.holders(replica, name).iter().any(|holder| replica.membership().is_at_work(holder))
     }
 
-    /// The starts of nodes that have recorded an appearance, and no silence since.
+    /// The incarnations of nodes that have recorded an appearance, and no silence since.
     pub fn holders(self, replica: &Replica, name: &str) -> Vec<ReplicaId> {
         let Some(document) = replica.state().document(name) else { return Vec::new() };
         let (table, mut holders) = (replica.state().replica_table(), Vec::new());
@@ -91,8 +93,9 @@ impl Presence {
         Due { presence: self, edits: (!is_recorded).then(|| self.appearance(replica, name)) }
     }
 
-    /// Also removes the keys that are needless now, so that the map stays small. The own key is one of them: an earlier
-    /// start may have written the same value, and then setting it would write nothing.
+    /// The edits that record an appearance at this node. They also remove the keys that are needless now, so that the
+    /// map stays small. This node's own key is removed first, because an earlier incarnation may have written the same
+    /// value, and then setting it would write nothing.
     fn appearance(self, replica: &Replica, name: &str) -> Vec<Edit> {
         let (field, own) = (self.nodes.to_owned(), replica.id().node.to_string());
         let known = replica.view(name).and_then(|mut view| view.fields.remove(self.nodes));
@@ -122,7 +125,8 @@ fn is_true(value: Option<&[u8]>) -> bool {
         .is_some_and(|value| value.into_json() == true)
 }
 
-/// The last heartbeat of each worker and agent at this node, until it has fallen silent.
+/// The in-memory table of the workers and agents that send heartbeats to this node, with the time of each one's last
+/// heartbeat. It saves a write for each heartbeat. An entry stays until its sender has fallen silent.
 #[derive(Debug, Default)]
 pub struct Contacts(Mutex<BTreeMap<Address, (Presence, Now)>>);
 
@@ -137,8 +141,9 @@ impl Contacts {
         edits
     }
 
-    /// Counts a write that says that this node gets the heartbeats as one heartbeat, for example the `PUT` of a copied
-    /// document. Otherwise nobody would record its silence.
+    /// If the document says that this node gets the heartbeats, but the table has no entry for it, counts that as one
+    /// heartbeat. This happens after the `PUT` of a copied document, for example. Otherwise nobody would record the
+    /// silence.
     pub fn adopt(&self, replica: &Replica, name: &str, now: Now) {
         let held = Presence::of(name).filter(|presence| presence.holders(replica, name).contains(&replica.id()));
         if let (Some(presence), Ok(address)) = (held, name.parse()) {
@@ -156,7 +161,7 @@ impl Contacts {
         locked(&self.0).get(address).map(|(_, at)| *at)
     }
 
-    /// The monotonic time at which the next one falls silent, in ms.
+    /// The monotonic time at which the next worker or agent falls silent, in ms.
     pub fn due_ms(&self, replica: &Replica) -> Option<u64> {
         locked(&self.0).iter().map(|(address, contact)| end_ms(replica, address, *contact)).min()
     }

@@ -36,7 +36,8 @@ pub struct Runs {
     pub every_ms: Option<u64>,
 }
 
-/// The last attempt to run the job in one period.
+/// The record of the last attempt to run a periodic job in one period, such as one night: who started it, when, and how
+/// it ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     /// The name of the period for which the job ran.
@@ -51,13 +52,13 @@ pub struct Run {
     pub token: u64,
     /// A random id of the process that started the run.
     pub id: String,
-    /// The times come from the holder's wall clock. They decide nothing.
+    /// When the run started. Both times come from the holder's wall clock, so no decision depends on them.
     pub started_ms: u64,
     /// When the run ended, in milliseconds since the Unix epoch.
     pub ended_ms: Option<u64>,
 }
 
-/// How far a run has come.
+/// The state of one run of a periodic job: whether it still runs, or how it ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RunState {
@@ -73,7 +74,7 @@ pub enum RunState {
     Unknown,
 }
 
-/// The reason why a period must not start.
+/// The reason why a periodic job must not start in a period: it has already run then, or may have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The period already has this run.

@@ -35,7 +35,7 @@ pub enum VectorError {
     Mixed(usize, usize),
 }
 
-/// A vector with the length 1.
+/// An embedding that was validated and scaled to the length 1, so the cosine of two of them is their dot product.
 #[derive(Debug)]
 pub struct Unit(Vec<f64>);
 
@@ -119,7 +119,8 @@ impl Unit {
     }
 }
 
-/// The embeddings of one document, with one byte for each dimension.
+/// The embeddings of one document, quantized to one byte for each dimension. A search uses this form to rule out most
+/// documents cheaply, before it computes exact cosines.
 #[derive(Debug)]
 pub struct Compressed {
     /// The number of dimensions of each embedding.
@@ -141,7 +142,8 @@ impl Compressed {
     }
 }
 
-/// The vector of a query, in its exact form and with two bytes for each dimension.
+/// The embedding of a query, prepared for comparisons with many documents. It has the exact form for final scores, and
+/// a form with two bytes for each dimension that gives quick upper bounds against [`Compressed`] embeddings.
 #[derive(Debug)]
 pub struct Probe {
     /// The exact form.
@@ -158,7 +160,8 @@ impl Probe {
         Self { unit, factors, error }
     }
 
-    /// No embedding of the document has a higher score. `None` if the document has another number of dimensions.
+    /// An upper bound for the cosine between the query and any embedding of the document. `None` if the document has
+    /// another number of dimensions.
     pub fn bound(&self, document: &Compressed) -> Option<f64> {
         if document.dimensions != self.factors.len() {
             return None;

@@ -1,4 +1,5 @@
-//! A host can start with a wall clock that is far in the future. Nothing may end early because of that.
+//! Guards against a wall clock that is far in the future, as a host can have after its start. It checks the time
+//! against the times that the other members report, so that nothing expires early.
 
 use folkmoot_core::engine::{Now, Replica};
 

@@ -1,4 +1,5 @@
-//! The state and the capacity of workers. This module also finds the workers that could take a piece of work.
+//! The documents of *workers*, which are the hosts and programs that take tasks and VMs. This module reads and edits
+//! their state and their capacity, and finds the workers that could take a piece of work.
 //!
 //! | field | merges | rule |
 //! |---|---|---|
@@ -258,7 +259,7 @@ fn beat(now_ms: u64) -> Edit {
     Edit::Set { field: "heartbeat".into(), value: now_ms.into() }
 }
 
-/// The requirements of a piece of work.
+/// The resources and labels that a piece of work requires of a worker. [`assign`] finds the workers that meet them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Needs {

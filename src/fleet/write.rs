@@ -1,4 +1,4 @@
-//! The errors of a write.
+//! The errors with which a write to the documents of a node can fail. Each says whether anything was written.
 
 pub use folkmoot_base::lock::Reserved;
 use folkmoot_core::document::{Address, PlanError, SchemaError, Write};
@@ -17,8 +17,8 @@ pub struct StorageTrouble {
     pub cause: String,
 }
 
-/// A bug has stopped the node. Its state in memory may be wrong, so it answers nothing until it is started again. A
-/// handle that outlives the last `Node` gets this error too.
+/// The error of a node that has stopped because of a bug. Its state in memory may be wrong, so it answers nothing until
+/// it is started again. A handle that outlives the last `Node` gets this error too.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.message())]
 pub struct Broken {
@@ -182,12 +182,13 @@ pub enum WriteError {
     /// The node is stopping, and takes no more requests.
     #[error("this node is shutting down; nothing was written")]
     ShuttingDown,
-    /// A write that was under way may have been stored.
+    /// The node has stopped. A write that was under way may have been stored.
     #[error(transparent)]
     Broken(#[from] Broken),
 }
 
-/// The reason why a document cannot be a schema, a policy or the model of the advisor.
+/// The reason why a node refuses a document that defines a schema, a policy for conflicts, or the model with which the
+/// advisor suggests how to resolve them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DefinitionError {

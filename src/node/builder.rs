@@ -1,4 +1,5 @@
-//! Starts a node inside a program.
+//! Starts a node inside a program. [`Builder`] collects the settings. It then opens the store, starts the network,
+//! builds the layers of the node, and starts their background tasks.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -161,8 +162,8 @@ impl Builder {
         self
     }
 
-    /// Sets the size of the data directory, in bytes. Near it, the node deletes old history, and then old checkpoints.
-    /// At it, the node refuses writes. With `None`, only the free space of the disk counts.
+    /// Sets the maximum size of the data directory, in bytes. Near this budget, the node deletes old history, and then
+    /// old checkpoints. At the budget, the node refuses writes. With `None`, only the free space of the disk counts.
     pub fn disk_budget(mut self, bytes: Option<u64>) -> Self {
         self.disk_budget = bytes;
         self
@@ -206,8 +207,8 @@ impl Builder {
         self
     }
 
-    /// Imports the key of a cluster that was set up with a libp2p swarm key. It becomes the cluster key with the number
-    /// 1. It is ignored if the node has a join string or a newer key.
+    /// Imports the key of a cluster that was set up with a libp2p swarm key. It becomes the first cluster key, with the
+    /// number 1. It is ignored if the node has a join string or a newer key.
     pub fn pre_shared_key(mut self, key: &[u8; 32]) -> Self {
         self.swarm_key = Some(Secret::new(key));
         self
@@ -252,7 +253,8 @@ impl Builder {
         self
     }
 
-    /// Shortens the retentions that have no setting, in their usual order, so that all of them end within a trial.
+    /// Shortens the retention periods that have no setting of their own, so that a trial run sees all of them end. The
+    /// periods keep their usual order.
     #[doc(hidden)]
     pub fn short_retentions(mut self, on: bool) -> Self {
         if on {
@@ -583,7 +585,8 @@ impl Builder {
         Arc::new(Monitor { node, members, fleet, checkpoints, alerting, trends: Default::default() })
     }
 
-    /// Call this after [`Builder::key_sources`].
+    /// True if the node is [ephemeral](Builder::ephemeral). Call this after [`Builder::key_sources`], because the
+    /// default depends on the addresses to join, which that function fills in.
     fn is_ephemeral(&self) -> bool {
         self.ephemeral.unwrap_or(self.data_dir.is_none() && !self.network.seeds.is_empty())
     }
@@ -650,8 +653,9 @@ impl Builder {
 }
 
 impl Node {
-    /// Starts the background tasks that every node has. A task that decides what is deleted, freed or taken over belongs
-    /// in [`upkeep`], where the simulator runs it too. ARCHITECTURE.md says for each other task why it is here.
+    /// Starts the background tasks that every node has. A task that decides what is deleted, freed or taken over
+    /// belongs in [`upkeep`], where the simulator runs it too. `docs/internals/testing.md` says for each other task why
+    /// it is here.
     fn spawn_tasks(&self, key_age: Duration) {
         let Monitor { node, members, fleet, .. } = &**self.monitor();
         let (monitor, supervisor) = (self.monitor(), node.supervisor());

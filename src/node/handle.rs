@@ -1,4 +1,5 @@
-//! The handle through which programs use a node. It owns the node, and passes each call to the layer that does the work.
+//! [`Node`], the handle through which programs use a node. It owns the running node, and passes each call to the layer
+//! that does the work.
 
 use std::fmt;
 use std::sync::Arc;
@@ -44,9 +45,10 @@ pub struct Node {
     keyed: Option<DataNode>,
 }
 
+/// What all clones of a [`Node`] share. When the last clone is dropped, `owner` stops the node.
 struct Parts {
     data: DataNode,
-    /// It has the handles of all layers.
+    /// Holds the handles of all layers, and not only the state of monitoring.
     monitor: Arc<Monitor>,
     owner: Owner,
 }
@@ -56,7 +58,8 @@ impl Node {
         Self { parts: Arc::new(Parts { data: monitor.node.clone(), monitor, owner }), keyed: None }
     }
 
-    /// For the functions of this crate that only the server and the program call.
+    /// The node as its inner layers see it. The server and the program pass it to the free functions of this crate,
+    /// which are not part of the public API.
     #[doc(hidden)]
     pub fn data(&self) -> &DataNode {
         self.keyed.as_ref().unwrap_or(&self.parts.data)
@@ -97,14 +100,14 @@ impl Node {
         self.data().wall_ms()
     }
 
-    /// Shortens a token. An entry is removed if every member already has the writes that it covers. If the token is
-    /// still too long, it drops the oldest writes: see [`SessionToken::dropped`].
+    /// Shortens a session token. An entry is removed if every member already has the writes that it covers. If the
+    /// token is still too long, it drops the oldest writes: see [`SessionToken::dropped`].
     pub fn compact(&self, token: &mut SessionToken) {
         let inner = &self.data().inner;
         inner.replica.read().sessions().shorten_token(token, &inner.stable.read());
     }
 
-    /// A warning for readers, until a new or rebuilt node has the data of its cluster.
+    /// Returns a warning to show to readers while a new or rebuilt node does not have the data of its cluster yet.
     pub fn lacks_data(&self) -> Option<&'static str> {
         self.data().lacks_data()
     }
@@ -434,8 +437,8 @@ pub fn with_number(
     Ok(with_request(node, KeyedRequest::numbered(scope, ticket, number, request)?))
 }
 
-/// Returns a handle for one request. Its locks and tasks hand over the writes of `session`, instead of all that the
-/// node has.
+/// Returns a handle for one request. When a lock or a task passes on through this handle, the next holder waits only
+/// for the writes of `session`, instead of all writes that the node has.
 pub fn with_session(node: &Node, session: SessionToken) -> Node {
     Node { parts: node.parts.clone(), keyed: Some(node.data().with_session(session)) }
 }

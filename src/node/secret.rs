@@ -1,4 +1,4 @@
-//! Keys and their buffers, which are overwritten with zeros before their memory is freed.
+//! Holds secret keys in buffers that are overwritten with zeros before their memory is freed.
 //!
 //! A vector that grows leaves its old content behind. So each buffer here gets its full size before it is filled.
 

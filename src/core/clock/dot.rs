@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// A replica's number in this node's [`ReplicaTable`](super::ReplicaTable). It is local: another node numbers the
-/// same replica differently.
+/// A short number that stands for a replica in dots and clocks, in place of its long id. It is the replica's position
+/// in this node's [`ReplicaTable`](super::ReplicaTable), so another node numbers the same replica differently.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(pub u32);
 
@@ -17,8 +17,9 @@ impl Slot {
     }
 }
 
-/// A slot and a seq, packed into a `u64`. The high 24 bits hold the slot, and the low 40 bits hold the seq. The first
-/// op of a replica has seq 1.
+/// The unique id of one op: the [`Slot`] of the replica that wrote the op, and the op's sequence number (*seq*) at that
+/// replica. The first op of a replica has seq 1. Both are packed into a `u64`, with the slot in the high 24 bits and
+/// the seq in the low 40 bits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot(pub u64);
 

@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// A length of time in milliseconds. In a scenario, it can also be a bare number.
+/// A length of time in milliseconds, which is parsed from text such as `2s`. In a scenario file of the simulator, it
+/// can also be a bare number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Millis(pub u64);
 

@@ -4,7 +4,7 @@
 
 pub use folkmoot_base::time::HybridTime;
 
-/// Creates the timestamps of this node.
+/// This node's hybrid logical clock, which creates the timestamps of its ops.
 #[derive(Debug, Clone)]
 pub struct HybridClock {
     last: HybridTime,
@@ -25,8 +25,9 @@ impl HybridClock {
         self.last
     }
 
-    /// Like [`HybridClock::stamp`], but the result is also later than `replaced`. If `replaced` is too far ahead, the
-    /// result is *raised* above it, and this clock does not follow.
+    /// Like [`HybridClock::stamp`], but the result is also later than `replaced`, the timestamp of the value that the
+    /// new op overwrites. If `replaced` is further ahead than the allowed skew, only this one result is *raised* above
+    /// it. The clock itself does not jump ahead.
     pub fn stamp_after(&mut self, replaced: HybridTime, now_ms: u64) -> HybridTime {
         let _ = self.observe(replaced, now_ms);
         let stamp = self.stamp(now_ms);

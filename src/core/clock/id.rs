@@ -1,4 +1,5 @@
-//! Ids that mean the same on every node.
+//! The ids of nodes, incarnations, replicas and clusters. Unlike slots, which each node numbers for itself, these ids
+//! mean the same on every node.
 
 use std::fmt;
 use std::str::FromStr;

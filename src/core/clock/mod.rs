@@ -1,7 +1,8 @@
 //! Layer 0: the author, the order and the approximate time of each op.
 //!
-//! A [`Dot`] names one op. A [`Clock`] records which ops a state contains: for each replica, the highest *contiguous*
-//! sequence number. A [`HybridTime`] orders concurrent ops. [`Millis`] parses lengths of time, such as `2s`.
+//! A [`Dot`] names one op. A [`Clock`] is a version vector, and records which ops a state contains: for each replica,
+//! the highest *contiguous* sequence number. A [`HybridTime`] orders concurrent ops. [`Millis`] parses lengths of time,
+//! such as `2s`.
 //!
 //! Nothing here reads a clock or draws a random number: `now` and fresh ids are arguments. Start with [`dot`], then
 //! [`vector`].

@@ -11,14 +11,15 @@ use super::{Dot, ReplicaId, Slot};
 #[derive(Debug, Clone, Default)]
 pub struct ReplicaTable(Arc<Columns>);
 
+/// The data of a [`ReplicaTable`], which its copies share until one of them adds a replica.
 #[derive(Debug, Clone, Default)]
 struct Columns {
     ids: Vec<ReplicaId>,
-    /// The ids that were needed as text. Every read returns the replica ids of all siblings, and formatting one id takes
-    /// a microsecond.
+    /// Each id as text, cached on first use. Every read returns the replica ids of all siblings, and formatting one id
+    /// takes a microsecond.
     names: Vec<OnceLock<Box<str>>>,
     by_key: FxHashMap<u64, Slot>,
-    /// The few ids whose key a later one has too.
+    /// The few ids that lost their place in `by_key`, because a later id has the same hash.
     displaced: FxHashMap<ReplicaId, Slot>,
 }
 

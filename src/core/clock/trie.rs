@@ -1,8 +1,9 @@
-//! The memory of a [`Clock`](super::Clock): a trie of seqs, indexed by slot.
+//! The data structure behind a [`Clock`](super::Clock): a copy-on-write trie that maps the slot of each replica to a
+//! sequence number (*seq*).
 //!
-//! An old cluster has a row for each start, but only a few rows change. So copies share their nodes until they change
-//! them, and each subtree has a hash. An operation on two tries skips the subtrees with equal hashes, even if the tries
-//! were built separately.
+//! Every start of a node adds a replica, so the clock of an old cluster has very many rows, of which only a few still
+//! change. So copies share their nodes until they change them, and each subtree has a hash. An operation on two tries
+//! skips the subtrees with equal hashes, even if the tries were built separately.
 
 use std::sync::Arc;
 
@@ -13,14 +14,16 @@ const LEAF_SLOTS: usize = 1 << CHILD_BITS[2];
 
 pub static EMPTY: Node = Node { seqs: Vec::new(), children: Vec::new() };
 
-/// Missing seqs and children count as 0. The root also holds the seqs of the first leaf, so the clock of a young cluster
-/// is a plain vector.
+/// A node of the trie that stores a version vector. A leaf holds the seqs of consecutive slots, and an inner node holds
+/// subtrees. Missing seqs and children count as 0. The root also holds the seqs of the first leaf, so the clock of a
+/// young cluster is a plain vector.
 #[derive(Default)]
 pub struct Node {
     seqs: Vec<u64>,
     children: Vec<Child>,
 }
 
+/// A shared subtree, with a hash of its seqs that lets a comparison skip equal subtrees.
 #[derive(Clone, Default)]
 struct Child {
     /// The sum of `seq * weight(slot)`. Seqs have 40 bits, so the chance of a collision is at most 2^-88.
@@ -36,7 +39,7 @@ pub struct Position {
     first_slot: usize,
 }
 
-/// A slot, and its seqs in two tries.
+/// A difference between two tries: the slot of a replica, its seq in this trie, and its seq in the other one.
 pub type Row = (usize, u64, u64);
 
 impl Node {

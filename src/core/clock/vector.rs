@@ -18,7 +18,8 @@ pub enum Order {
     Concurrent,
 }
 
-/// For each slot, a clock stores the highest seq up to which all ops are covered. This pair is a *row*.
+/// A version vector, which says which ops a state includes. For the slot of each replica, it stores the highest
+/// sequence number (*seq*) up to which all ops are included, or *covered*. Such a pair of slot and seq is a *row*.
 ///
 /// A copy is cheap, and the cost of an operation on two clocks depends on the rows in which they differ.
 #[derive(Default)]

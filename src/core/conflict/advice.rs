@@ -19,7 +19,8 @@ use crate::document::address::collection_of;
 /// At most this many words or leaves of a value are compared. The rest of a longer value is ignored.
 const LEAVES_MAX: usize = 512;
 
-/// A register with siblings, before any resolver has been applied.
+/// A conflict as the advisor is asked about it: a field, or one key of a map, with its concurrent values (*siblings*)
+/// before any resolver has been applied.
 #[derive(Clone, Copy, Debug)]
 pub struct Contested<'a> {
     /// `collection/id`.

@@ -1,4 +1,5 @@
-//! A contested register, as a resolver sees it.
+//! The input and the output of a resolver. A [`Case`] is one register with concurrent values (*siblings*), together
+//! with its document. A [`Verdict`] is what the resolver makes of it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,8 +15,8 @@ use super::variables::Spent;
 use crate::crdt::NoBase;
 use crate::document::Sibling;
 
-/// The siblings of one register and the document that contains the register. Both are replicated state, so two nodes
-/// with equal clocks see the same case.
+/// The input of a resolver: the concurrent values (*siblings*) of one register, and the document that contains the
+/// register. Both are replicated state, so two nodes with equal clocks see the same case.
 #[derive(Clone, Copy)]
 pub struct Case<'a> {
     /// `collection/id`.
@@ -84,7 +85,7 @@ impl<'a> Case<'a> {
     }
 }
 
-/// The result of a resolver.
+/// What a resolver makes of concurrent values: one value, a wait for a decision, or a failure.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
     /// The resolver chose or computed this value.
@@ -108,7 +109,7 @@ impl Verdict {
     }
 }
 
-/// The people or nodes that decide a waiting conflict.
+/// Who must decide a conflict that its resolver does not settle automatically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WaitsFor {
     /// Somebody must resolve the conflict by hand.
@@ -121,7 +122,8 @@ pub enum WaitsFor {
 /// node.
 pub type Custom = Arc<dyn Fn(&Case<'_>) -> Result<Json, String> + Send + Sync>;
 
-/// The functions that the embedding program has registered, by name.
+/// The resolver functions that the embedding program has registered, by name. A schema or a policy selects one with the
+/// resolver `custom`.
 #[derive(Clone, Default)]
 pub struct CustomResolvers(BTreeMap<String, Custom>);
 

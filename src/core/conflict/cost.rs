@@ -1,4 +1,5 @@
-//! Estimates the worst-case cost of an expression. The estimate uses the syntax tree and the sizes of the inputs.
+//! Estimates the time and the memory that a CEL expression needs in the worst case. The estimate uses the syntax tree
+//! and the sizes of the inputs.
 //!
 //! An evaluation cannot be stopped once it has started, and anybody can write documents. So the cost is estimated
 //! first. If it is too high, the evaluation does not start. The estimate assumes that every operation reads its
@@ -18,7 +19,7 @@ const NAME_NS: u64 = 100;
 const CALL_NS: u64 = 60;
 const ROUND_NS: u64 = 200;
 
-/// The worst-case cost of an evaluation.
+/// The estimated time and memory that one evaluation of a CEL expression needs in the worst case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cost {
     pub ns: u64,
@@ -37,6 +38,7 @@ pub(super) fn of(expression: &IdedExpr, variables: &Variables<'_>) -> Cost {
     Cost { ns, bytes }
 }
 
+/// Walks the syntax tree of one expression, and adds up its worst-case cost for the given variables.
 struct Estimate<'e, 'v, 'a> {
     variables: &'v Variables<'a>,
     /// The variables of the enclosing loops, the innermost last.
@@ -47,7 +49,7 @@ struct Estimate<'e, 'v, 'a> {
     handed: Extent,
 }
 
-/// The cost of one node of the syntax tree and everything below it.
+/// The estimated cost of evaluating one subexpression: a node of the syntax tree and everything below it.
 #[derive(Clone, Copy, Default)]
 struct Part {
     ns: u64,

@@ -39,7 +39,8 @@ const TRIED: [Resolver; 11] = [
 /// At most this many siblings are read from a decision.
 const SIBLINGS_MAX: usize = 64;
 
-/// A decision, with all strategies that produce the chosen value.
+/// A person's decision on a conflict, read from its document `conflicts/<id>` as a training example for the advisor. It
+/// lists all strategies (resolvers) that produce the chosen value, and [`described`] later picks one of them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recorded {
     case: AdvisorCase,

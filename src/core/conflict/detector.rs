@@ -30,8 +30,8 @@ pub struct ConflictDetector {
     rules: Vec<Ready>,
 }
 
-/// A rule with its parsed expressions. If an expression does not parse in this version, each evaluation returns the
-/// parse error.
+/// A rule of a schema that is ready to be evaluated, because its CEL expressions are parsed. If an expression does not
+/// parse in this version, each evaluation returns the parse error.
 #[derive(Debug)]
 pub struct Ready {
     /// The rule as the schema declares it.
@@ -54,7 +54,8 @@ pub struct BadExpression {
     pub cause: String,
 }
 
-/// The outcome for one contested register.
+/// What came of resolving one register with concurrent values: which resolver was used and which policy chose it, the
+/// resolver's verdict, and the errors on the way. The conflict that clients see is built from it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settlement {
     /// The [`path`] of the register.
@@ -79,13 +80,16 @@ pub struct Settlement {
     pub is_timed_out: bool,
 }
 
-/// The replicated notes that say which conflicts have waited for too long.
+/// Looks up whether a conflict has been escalated because it waited too long for a decision. Each escalation is
+/// recorded in a replicated note, the document `conflicts/<id>`, so all nodes get the same answer without reading the
+/// time.
 pub trait Escalations: std::fmt::Debug {
     /// The action in the note about the conflict with this id. `None` if the conflict was not escalated.
     fn escalation(&self, conflict: &str) -> Option<To>;
 }
 
-/// The inputs that a [`ConflictDetector`] needs in addition to its schema.
+/// Everything besides the schema that a [`ConflictDetector`] needs to resolve conflicts: the policies, custom
+/// resolvers, advisor's model and escalations that are currently in force, and the budget for expressions.
 #[derive(Clone, Copy, Debug)]
 pub struct InForce<'a> {
     /// The policies in use.

@@ -23,7 +23,8 @@ use super::variables::{ExpressionScope, STEP_NS, Variables, to_json};
 /// The functions of the language. Building this table takes far longer than evaluating an expression.
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| Arc::new(Env::stdlib()));
 
-/// A parsed expression.
+/// A parsed CEL expression, such as the condition of a rule or a policy. It can be evaluated many times, and refuses an
+/// evaluation whose estimated cost exceeds the budget.
 pub struct Expression {
     text: String,
     tree: IdedExpr,

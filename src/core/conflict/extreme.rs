@@ -1,4 +1,5 @@
-//! The resolvers `max` and `min`. They refuse values whose order would be a guess.
+//! The resolvers `max` and `min`, which choose the largest or the smallest of several concurrent values. They refuse
+//! values whose order would be a guess, such as the strings `4Gi` and `16Gi`.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Says in plain words why an evaluation failed. The messages of the CEL interpreter use its internal names.
+//! Says in plain words why the evaluation of a CEL expression failed, because the interpreter's own messages use its
+//! internal names.
 
 use cel::{ExecutionError, Value};
 

@@ -1,11 +1,13 @@
-//! A *knowledge conflict* is a conflict between two statements: a contradiction, a duplicate or an overlap.
+//! A *knowledge conflict* is a conflict between two statements in the knowledge that agents share, each of which is a
+//! short text. The two contradict each other, are duplicates, or overlap. This is the *class* of the conflict.
 //!
 //! A node that finds such a pair writes it into the field `pair` of the document `disputes/<hash>`. The decision goes
 //! into a second field, which has the name of the class. So a node that finds the pair later never replaces a decision.
 //! While that field has no decision, [`expand`] shows the two statements as its siblings. From there on, the pair uses
 //! the same resolvers, policies, votes and audit as any other conflict.
 //!
-//! No [`Decision`] hides both statements without a replacement. Different concurrent decisions count as none.
+//! No [`Decision`] hides both statements without a replacement. If concurrent decisions differ, the conflict counts as
+//! undecided.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +31,8 @@ pub const CONTENT_BYTES_MAX: usize = 64 << 10;
 const REOPENED: &str = "reopened";
 const CLASSES: [Class; 3] = [Class::Contradiction, Class::Duplicate, Class::Overlap];
 
-/// An item of knowledge, or an observation about an entity. In a knowledge conflict, it is the value of a sibling.
+/// A text in the knowledge that agents share, with its sources and its confidence: either an item of knowledge, or an
+/// observation about an entity. In a knowledge conflict, it is the value of a sibling.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Statement {
     /// The id of the item. For an observation: its document, `#`, and its key.
@@ -72,7 +75,8 @@ impl Statement {
     }
 }
 
-/// Two related statements, as a node found them.
+/// Two statements of knowledge that a node has found to contradict, duplicate or overlap each other. The node stores
+/// the pair in a document `disputes/<hash>`, from which the conflict is shown.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Pair {
     /// `contradiction`, `duplicate` or `overlap`.
@@ -96,7 +100,8 @@ impl Pair {
     }
 }
 
-/// The meaning of the value that resolves a knowledge conflict.
+/// How a conflict between two statements of knowledge is resolved: keep both, keep one, or replace both with a new
+/// text. It is decoded from the JSON value that was chosen for the conflict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// The value is the array of both statements.

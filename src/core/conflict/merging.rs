@@ -1,4 +1,5 @@
-//! Resolvers that merge several values into one.
+//! Resolvers that combine the concurrent values of a register instead of choosing one: `keep_all`, `union`,
+//! `deep_merge`, `three_way` and `text`.
 
 use serde_json::Value as Json;
 

@@ -1,4 +1,6 @@
-//! The active policies. They apply in the order of their names. The rules of a policy apply from top to bottom.
+//! Holds the cluster's conflict policies in parsed form, and finds the rule that chooses the resolver for a conflict.
+//! Policies apply in the order of their names, the rules of a policy apply from top to bottom, and the first match
+//! wins.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +24,8 @@ pub const ENFORCED_MAX: usize = 256;
 /// The name for a policy that is only previewed. Such a policy has no document and therefore no name of its own.
 pub const PREVIEWED: &str = "previewed";
 
-/// The active policies.
+/// All active conflict policies of the cluster, parsed and sorted by name. [`Policies::choose`] finds the rule that
+/// selects the resolver for a conflict.
 #[derive(Debug, Default)]
 pub struct Policies {
     by_name: BTreeMap<String, Ready>,
@@ -30,6 +33,7 @@ pub struct Policies {
     pub members: usize,
 }
 
+/// A policy with its version, and with the parsed condition and resolver settings of each rule.
 #[derive(Debug)]
 struct Ready {
     policy: Policy,
@@ -37,7 +41,8 @@ struct Ready {
     rules: Vec<(Option<Expression>, Prepared)>,
 }
 
-/// The matching rule.
+/// The first policy rule that matches a conflict, with the resolver, the settings and the escalation that it
+/// prescribes.
 #[derive(Clone, Copy, Debug)]
 pub struct Choice<'a> {
     /// The name of the policy.

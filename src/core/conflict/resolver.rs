@@ -1,8 +1,9 @@
-//! Applies resolvers by name to a [`Case`].
+//! Runs a *resolver*, which turns the concurrent values of a register (a [`Case`]) into one value. If the resolver
+//! fails, its fallbacks are tried in order.
 //!
 //! The result of a deterministic resolver depends only on the case. A node computes it at the first read after a change
 //! of the document. It does not write the result back, because two nodes that wrote their results would create new
-//! siblings. A coordinated resolver waits for a decision.
+//! siblings. A coordinated resolver, such as `vote` or `manual`, waits for a decision instead.
 
 use serde_json::Value as Json;
 
@@ -21,7 +22,8 @@ use crate::document::settings::{EXPRESSION_BYTES_MAX, Settings};
 /// The variables that an `expr` can use.
 pub const VALUE_SEES: &[&str] = &["siblings", "base", "doc", "id", "field"];
 
-/// The parsed settings of a field's resolver.
+/// The settings of a field's resolver, with their CEL expression and their merge rules parsed once for use on many
+/// conflicts.
 #[derive(Debug, Default)]
 pub struct Prepared {
     /// The options of the resolver.
@@ -180,7 +182,8 @@ fn by_expression(case: &Case<'_>, expression: &Expression) -> Verdict {
     }
 }
 
-/// Each node keeps the result for each conflict, and two loops of a short expression can make megabytes.
+/// True if the result of an expression is far larger than its inputs. Such a result is refused, because each node keeps
+/// the result for each conflict, and two loops of a short expression can make megabytes.
 fn is_inflated(value: &Json, case: &Case<'_>) -> bool {
     let inputs = || case.values().chain(case.base().ok()).chain(case.fields.values()).map(text_bytes).sum::<usize>();
     text_bytes(value).checked_sub(EXPRESSION_BYTES_MAX).is_some_and(|bytes| bytes > 2 * inputs())

@@ -1,4 +1,5 @@
-//! Tests a policy on example conflicts.
+//! Tries a conflict policy on example conflicts that a user has written, and compares the results with the expected
+//! ones. No real document is involved.
 
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value as Json, json};
@@ -46,7 +47,8 @@ fn named<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Resolver>,
     Option::<Named<Resolver>>::deserialize(deserializer).map(|named| named.map(|named| named.0))
 }
 
-/// The result of a policy on a sample.
+/// The result of trying a policy on one example conflict: the rule that matched, the resolver and its value, and
+/// whether they meet the expectations of the [`Sample`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Tried {
     /// The document, as `collection/id`.
@@ -61,19 +63,20 @@ pub struct Tried {
     pub value: Option<Json>,
     /// The reason why there is no value. If there is a value, this is the first error of a condition or resolver.
     pub cause: Option<String>,
-    /// True if the result meets the expectation of the case.
+    /// True if the result meets the expectations of the sample.
     pub passed: bool,
     /// The expectations that were not met.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missed: Vec<Missed>,
 }
 
-/// An expectation of a sample that was not met.
+/// A failed expectation in the test of a policy: the value, rule or resolver that an example conflict expected, and the
+/// one that the policy gave.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Missed {
     /// `value`, `rule` or `resolver`.
     pub what: &'static str,
-    /// What the case asked for.
+    /// What the sample asked for.
     pub expected: Json,
     /// The actual result. It is null if the policy produced none.
     pub came: Json,

@@ -30,7 +30,8 @@ pub enum Unmerged {
     SameWords(String),
 }
 
-/// Replaces some tokens of the base. A token is a line or a word.
+/// One hunk in the diff between the base and a sibling: it replaces the tokens `start..end` of the base with `after`. A
+/// token is a line or a word.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Edit<'t> {
     start: usize,

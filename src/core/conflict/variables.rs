@@ -1,4 +1,5 @@
-//! The variables that expressions can use.
+//! The variables that CEL expressions can use, such as `doc` and `siblings`, and the budget that limits the cost of
+//! their evaluation.
 //!
 //! Copying a document into an expression costs more than most expressions do. So a value is copied only when an
 //! expression first uses it. The copy borrows all texts, and later expressions share it. If an expression names only
@@ -17,7 +18,8 @@ use smallvec::SmallVec;
 
 use crate::document::Sibling;
 
-/// Variables by name, with their values.
+/// The named values, such as `doc` and `id`, with which CEL expressions are evaluated, and the budget that these
+/// evaluations share.
 #[derive(Debug)]
 pub struct Variables<'a> {
     /// Sorted by name. A filter can have hundreds of variables.
@@ -34,7 +36,8 @@ struct Variable<'a> {
     members: OnceLock<BTreeMap<&'a str, LazyValue<'a>>>,
 }
 
-/// A value that is measured and copied when it is first needed.
+/// The value of a variable, or of one of its members. It is measured, and converted into CEL's own form, only when an
+/// expression first needs it.
 #[derive(Debug)]
 struct LazyValue<'a> {
     source: Source<'a>,
@@ -42,7 +45,8 @@ struct LazyValue<'a> {
     made: OnceLock<Box<dyn Val + 'a>>,
 }
 
-/// The size of a value. It determines the cost of an expression that reads the value.
+/// The measurements of a value from which the cost of a CEL expression that reads it is estimated: how many elements it
+/// has, and what copying it or its largest element costs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Size {
     /// The number of elements in a list, or of members in an object.
@@ -54,7 +58,7 @@ pub(super) struct Size {
     largest: Extent,
 }
 
-/// The cost of copying a value, or of comparing it with another.
+/// The estimated memory and time that it takes to copy a value, or to compare it with another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Extent {
     pub bytes: u64,
@@ -73,7 +77,9 @@ pub const STEPS_MAX: u64 = 1 << 18;
 /// Duration of one step in ns.
 pub(crate) const STEP_NS: u64 = 200;
 
-/// Counts the steps of expressions, before they run. All expressions about one document share one counter.
+/// A budget for the evaluation of CEL expressions, counted in *steps* of about 200 ns. Each evaluation is charged its
+/// estimated worst case before it runs, and is refused if too few steps are left. All expressions about one document
+/// share one budget.
 #[derive(Debug)]
 pub struct Spent {
     steps: AtomicU64,
@@ -119,7 +125,7 @@ impl Spent {
     }
 }
 
-/// The source of a variable's value.
+/// The borrowed data behind a variable of a CEL expression, before it is converted into CEL's own form.
 #[derive(Clone, Copy, Debug)]
 pub enum Source<'a> {
     /// Any JSON value.
@@ -274,7 +280,8 @@ impl Size {
     }
 }
 
-/// The variables as one expression sees them.
+/// Answers the CEL interpreter's lookups of variables while one expression is evaluated. If the expression uses only
+/// some members of an object, only these members are converted for it.
 #[derive(Debug)]
 pub(super) struct ExpressionScope<'v, 'a> {
     pub variables: &'v Variables<'a>,

@@ -1,4 +1,6 @@
-//! Finds out which elements of a new list are elements of the old one.
+//! Diffs two JSON lists: finds out which elements of the new list are elements of the old one, whether they stayed in
+//! place, moved or changed inside. Writes of `json` fields and the three-way merge of lists use the result, so that a
+//! concurrent edit stays with the element that it was made for.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,17 +14,19 @@ pub const IDENTIFYING: [&str; 3] = ["id", "key", "name"];
 /// A changed element is compared with this many elements of the old list. Otherwise it counts as a new one.
 const CANDIDATES_MAX: usize = 256;
 
-/// The member that identifies an element, and its value.
+/// What identifies an object in a list across edits: the name of its first member from [`IDENTIFYING`], and the value
+/// of that member, as in `("name", "http")`.
 pub type Identity<'a> = (&'static str, &'a Json);
 
-/// Where an element of the new list comes from. The numbers are indexes into the old list.
+/// Where an element of the new list comes from, as [`align`] finds it by comparing the list with its old version. The
+/// numbers are indexes into the old list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// It is this element, perhaps with changes inside.
+    /// The element is this old element, perhaps with changes inside.
     Kept(usize),
-    /// The same, but it has changed places with others.
+    /// Like `Kept`, but the element has changed places with others.
     Moved(usize),
-    /// It stands where this element was, and neither has an identity.
+    /// The element stands where this old element was, and neither has an identity.
     Replaces(usize),
     New,
 }
@@ -37,7 +41,8 @@ pub fn identity_by<'a>(get: impl Fn(&str) -> Option<&'a Json>) -> Option<Identit
     first.filter(|(_, value)| value.is_string() || value.is_number())
 }
 
-/// The index of each identity in a list, or `None` if several elements have it.
+/// Finds the elements of a list by their [`Identity`]. The value is the index of the element, or `None` if several
+/// elements have that identity.
 pub type Indexes<'a> = FxHashMap<Identity<'a>, Option<usize>>;
 
 pub fn indexes(list: &[Json]) -> Indexes<'_> {

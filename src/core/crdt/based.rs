@@ -1,5 +1,6 @@
-//! Finds the *base* of a merge: the last version that all siblings descend from. The answer depends on the siblings
-//! alone, and never on what other members have. It can be "unknown", but it is never a guess.
+//! Finds the *base* for a three-way merge: the latest common ancestor of the concurrent values (*siblings*) of a
+//! register. For this purpose, each written value carries a bounded record of its ancestors. The answer depends on the
+//! siblings alone, and never on what other members have. It can be "unknown", but it is never a guess.
 //!
 //! - A *version* is one written value. It descends from the values that it replaces. A removal has no value, so the
 //!   next write descends from nothing, whether or not the tombstone still exists.
@@ -86,8 +87,10 @@ pub fn base<'a>(siblings: &[Live<'a>]) -> Result<&'a [u8], NoBase> {
     kept.map(|version| version.value).ok_or(NoBase::Forgotten)
 }
 
-/// The depth of the last version in each chain that this replica has written lately. If a chain is forgotten here, the
-/// replica starts another one, as after a restart.
+/// Remembers the newest version (the *tip*) of each chain that this replica has written lately, as a depth for each
+/// chain id. A *chain* is a series of one replica's writes to a register, in which each descends from the one before. A
+/// write that descends from a tip continues that chain, which keeps the stored list of ancestors short. If a chain is
+/// forgotten here, the replica starts another one, as after a restart.
 #[derive(Clone, Debug, Default)]
 pub struct Tips {
     recent: BTreeMap<u64, u64>,
@@ -109,10 +112,12 @@ impl Tips {
     }
 }
 
-/// The facts about a transaction that a new version needs.
+/// What a writer needs to know about its transaction in order to store a register's new value together with its
+/// ancestors, from which a later three-way merge finds its base. It also derives ids that are unique to the
+/// transaction.
 #[derive(Clone, Copy, Debug)]
 pub struct Versioning<'a> {
-    /// The latest versions, on which the new one is based.
+    /// The newest version of each chain that this replica has written lately.
     pub tips: &'a Tips,
     /// The first seq of the transaction.
     pub next_seq: u64,
@@ -173,6 +178,7 @@ pub fn with_stable_base(bytes: &[u8], replaced: &Live<'_>, is_stable: bool) -> O
     Some(Ancestry { own, origin: 0, merged: 0, dropped: 0, ancestors }.encode())
 }
 
+/// One written value of a register, identified by its chain and its depth in the register's history.
 #[derive(Clone, Copy, Debug)]
 struct Version<'a> {
     chain: u64,
@@ -196,6 +202,7 @@ impl<'a> Version<'a> {
     }
 }
 
+/// A decoded entry of a register that keeps its base: the entry's own version, and what it records about its ancestors.
 #[derive(Debug)]
 struct Ancestry<'a> {
     own: Version<'a>,
@@ -256,7 +263,7 @@ fn read_u64(rest: &mut &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?))
 }
 
-/// The same on every node, because it contains no slot.
+/// Derives the id of a chain. The id is the same on every node, because it contains no slot.
 fn chain_id(author: ReplicaId, seq: u64, place: &[&[u8]]) -> u64 {
     place.iter().fold(xxh3_64_with_seed(&author.to_bytes(), seq), |hash, part| xxh3_64_with_seed(part, hash))
 }

@@ -1,5 +1,6 @@
-//! A cell is the smallest unit that merges. It contains entries, each with its own dot. An entry without a value is a
-//! *tombstone*: it stands for a removal that some members may not have seen yet.
+//! A cell is the smallest unit of a document that merges: a register, a counter, one element of a set, or one key of a
+//! map. It contains entries, each with its own dot (the id of the op that wrote the entry). An entry without a value is
+//! a *tombstone*: it stands for a removal that some members may not have seen yet.
 //!
 //! In the packed form, the entries of a cell are sorted by dot. Numbers are little-endian. Each entry has this layout:
 //! `dot u64 | hybrid time u64 | value length + 1, u32 (0 = tombstone) | value`.
@@ -69,7 +70,8 @@ impl<'a> CellKey<'a> {
     }
 }
 
-/// An entry of a cell.
+/// One entry of a cell, borrowed from the cell's packed bytes: a value or a tombstone, with the id (`dot`) and the time
+/// of the op that wrote it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EntryRef<'a> {
     pub dot: Dot,
@@ -97,7 +99,8 @@ impl<'a> EntryRef<'a> {
     }
 }
 
-/// A reference to a cell in packed form.
+/// A borrowed view of one cell, the smallest unit of a document that merges: its encoded key, and its entries in the
+/// packed form in which they are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CellRef<'a> {
     pub key: &'a [u8],
@@ -149,13 +152,15 @@ impl<'a> Iterator for Entries<'a> {
     }
 }
 
-/// Finds the cells of one document. The types need to know no more about documents.
+/// Read access to the cells of one document, by key. This is all that the field types need from a document, so they do
+/// not depend on how documents are stored.
 pub trait Lookup: std::fmt::Debug {
     /// Finds a cell by its encoded key.
     fn cell(&self, key: &[u8]) -> Option<CellRef<'_>>;
 }
 
-/// An op that has no dot yet.
+/// A change of one cell that a local write has planned but not yet applied. It gets its dot (the id of the op) and its
+/// time when the write is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedOp {
     /// The encoded cell key.

@@ -1,5 +1,6 @@
-//! The common part of `text` and `json`. Each value is an Automerge document in two cells. The first cell holds
-//! *snapshots* of the whole document. The second cell holds the *changes* that were made after the snapshots.
+//! Storage and editing for the two collaborative field types, `text` and `json`, which merge concurrent edits. Each
+//! value is an Automerge document in two cells. The first cell holds *snapshots* of the whole document. The second cell
+//! holds the *changes* that were made after the snapshots.
 //!
 //! An edit adds one entry to the changes cell. This entry contains only the Automerge change and supersedes nothing.
 //! Reading loads the snapshots and applies the changes. Sometimes an edit writes a new snapshot instead (see
@@ -57,7 +58,7 @@ const SNAPSHOTS_MAX: usize = 4;
 const LOADED_MAX: usize = 64;
 const LOADED_BYTES_MAX: usize = 16 << 20;
 
-/// The reason why an edit failed.
+/// The reason why an edit of a `text` or `json` field failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EditError {
@@ -78,7 +79,8 @@ impl From<AutomergeError> for EditError {
     }
 }
 
-/// The kind of value that a document holds at [`KEY`].
+/// What differs between the field types `text` and `json`: how the value that their Automerge document holds at [`KEY`]
+/// is created, read, overwritten and merged.
 pub(super) trait Content {
     const EMPTY: ObjType;
     /// If true, every edit writes a snapshot. A conflict can then show each writer's version of the value.
@@ -99,23 +101,25 @@ pub(super) trait Content {
         false
     }
 
-    /// Corrects the merge of several snapshots, by a change that is the same on all nodes. Returns their versions if
-    /// one of them has lost something.
+    /// Corrects the merge of several snapshots, by a change that is the same on all nodes. If the merged value lacks a
+    /// change of any snapshot, returns the version of each snapshot.
     fn finish_merge(_document: &mut AutoCommit, _snapshots: &[&[u8]]) -> Result<Vec<Version>, AutomergeError> {
         Ok(Vec::new())
     }
 }
 
-/// The value of one of several concurrent snapshots.
+/// The value of a `json` field as one of several concurrent writers left it, with the changes of that writer that the
+/// automatic merge has lost. A conflict shows these versions as its siblings.
 #[derive(Clone, Debug)]
 pub struct Version {
     pub(super) mark: Mark,
     pub value: Json,
-    /// Its changes that the merged value lacks. They have no dots yet.
+    /// The changes of this version that the merged value lacks. Their `dots` are not filled in yet.
     pub lost: Vec<Lost>,
 }
 
-/// The two cells of a field, and how an edit treats them.
+/// The stored state of one `text` or `json` field, which is the input of a read or an edit: the cell with the Automerge
+/// snapshots, the cell with the changes since then, and two options for an edit.
 #[derive(Clone, Debug, Default)]
 pub struct Cells<'a> {
     pub snapshots: State<'a>,
@@ -127,16 +131,20 @@ pub struct Cells<'a> {
     pub is_rewritten: bool,
 }
 
-/// The key suffix of a cell, and a change of that cell.
+/// A planned op on one of the cells of a `text` or `json` field: the key suffix that selects the cell (such as
+/// [`CHANGES`]), and the change of that cell.
 pub type CellChange = (&'static [u8], Change);
 
-/// A computed edit that is not written yet. The cells may change before it is written: see [`Draft::place`].
+/// An edit of a `text` or `json` field that is computed but not written yet. Computing an edit can take long, so the
+/// node may do it without the replica's lock. The cells may change in the meantime, and [`Draft::place`] checks whether
+/// the edit still fits them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Draft {
     made_on: Marks,
     edit: Edit,
 }
 
+/// What a [`Draft`] will store: nothing, one Automerge change, or a new snapshot of the whole value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Edit {
     Nothing,
@@ -144,10 +152,11 @@ enum Edit {
     Snapshot(Vec<u8>),
 }
 
-/// A hash that identifies the value of an entry.
+/// A hash of the bytes of one stored snapshot or change. The cache and the drafts use it to recognize the entry.
 type Mark = [u8; 16];
 
-/// The hashes of all entries in the two cells.
+/// The hashes of all stored snapshots and changes of a field. They identify the state from which a cached Automerge
+/// document was loaded, or on which a [`Draft`] was computed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Marks {
     snapshots: BTreeSet<Mark>,
@@ -217,8 +226,8 @@ impl<'a> Cells<'a> {
     }
 }
 
-/// An edit of a field. The caller computes the changes of `cells`, which can take long, and passes them to
-/// [`Editing::write`].
+/// A write of a `text` or `json` field while it is being planned. The caller computes the changes of `cells`, which can
+/// take long, and passes them to [`Editing::write`], which turns them into ops.
 #[derive(Debug)]
 pub struct Editing<'a> {
     pub cells: Cells<'a>,
@@ -467,6 +476,7 @@ pub(super) fn actor(who: Option<ReplicaId>, heads: &[ChangeHash], what: &[u8]) -
 /// only the speed, because the entries alone determine the loaded document.
 static LOADED: Mutex<VecDeque<Arc<Loaded>>> = Mutex::new(VecDeque::new());
 
+/// An entry of the cache: an Automerge document that was built from the stored entries of a field, and its value.
 #[derive(Debug)]
 struct Loaded {
     document: AutoCommit,

@@ -28,9 +28,10 @@
 //! After a removal, a replica's next share starts at 0. An assignment that saw the removed share may arrive at any time,
 //! and must not subtract it from the new one. So each share says where it began: see [`Origin`].
 //!
-//! **Restarts.** Each start of a node is a new replica, and would add a share forever. So a replica can [`take_over`]
-//! the shares of its node's earlier starts. `engine/write/inheritance.rs` decides whose shares are safe to take.
-//! The shares of members that the cluster has forgotten become one entry: see [`fold`].
+//! **Restarts.** Each incarnation of a node is a new replica, so each restart would add a share that stays forever.
+//! Therefore a replica can [`take_over`] the shares of its node's earlier incarnations. `engine/write/inheritance.rs`
+//! decides whose shares are safe to take. The shares of members that the cluster has forgotten become one entry: see
+//! [`fold`].
 //!
 //! ```text
 //! share        a `Value::Count`, in the cell of the counter's kind. The origin is added to both `up` and `down`
@@ -86,7 +87,8 @@ pub enum CountError {
     Overflow(i128),
 }
 
-/// The rules of one counter.
+/// The type and the overflow policy of a counter field, with the methods that read its count and plan increments and
+/// assignments. The count itself is in the field's cells.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Counter {
     pub kind: FieldKind,
@@ -204,19 +206,21 @@ impl Counter {
     }
 }
 
-/// The result of an increment.
+/// What an increment must write to the counter's cell, once the overflow policy has been applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Step {
     Nothing,
     /// Only this replica's share changes.
     Share(Change),
-    /// The whole count starts again. The earlier `base` no longer counts.
+    /// The policy `reset` starts the whole count again. The part of the count that is stored in other cells (the `base`
+    /// of [`Counter::step`]) no longer counts.
     Restart(Change),
 }
 
 // Reading
 
-/// True if a counter of this kind can continue from this entry of a register.
+/// True if this entry of the contested register is an integer that a counter of this kind can use as its starting
+/// value.
 pub(super) fn builds_on(kind: FieldKind, entry: &Live<'_>) -> bool {
     Assignment::decode(entry.value).is_some_and(|it| kind == FieldKind::GCounter || i64::try_from(it.value).is_ok())
 }
@@ -306,7 +310,8 @@ fn own_share(state: &State<'_>, next: Origin, step: i128) -> Change {
     Change { value: Some(value.encode()), supersedes }
 }
 
-/// Version 0.3 does not read origins. It needs an empty copy to see that the share of this replica has begun again.
+/// Plans the write of this replica's share. If the share begins again after a removal, this also stores an empty copy
+/// of it, because version 0.3 does not read origins and needs that copy to see the new beginning.
 fn push_share(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, change: Change) {
     let has_own = |state: &State<'_>| {
         state.live.iter().any(|entry| entry.dot.slot() == plan.writer.me && Value::is_count(entry.value))
@@ -367,18 +372,21 @@ pub(crate) fn drop_origin(op: &mut PlannedOp) {
 
 // Origins
 
-/// Where a share began, and what has happened to it since. A share of an earlier version has no origin.
+/// Says at which seq a replica's share of a counter began, and whether the share has since taken over other shares or
+/// decreased. After a removal, a replica's share starts again at 0. With the origin, readers can tell the new share
+/// from the removed one, and do not subtract a copy of the removed share from it. A share that an earlier version of
+/// Folkmoot wrote has no origin.
 ///
-/// Only the difference of `up` and `down` counts. So a share carries its origin in both, and every version reads the same
-/// count from it.
+/// Only the difference of `up` and `down` counts. So a share carries its origin by adding it to both, and every version
+/// reads the same count from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Origin {
     replica: ReplicaId,
     /// The replica's earlier shares in this cell have lower seqs.
     seq: u64,
-    /// True if it has [taken over](take_over) other shares.
+    /// True if the share has [taken over](take_over) other shares.
     has_inherited: bool,
-    /// False if its count, and those of the shares that it took over, have only grown.
+    /// False if the count of this share, and the counts of the shares that it took over, have only grown.
     has_fallen: bool,
 }
 
@@ -399,7 +407,8 @@ impl Origin {
         (origin.bits() == bits).then_some(origin)
     }
 
-    /// The check keeps the sums of an earlier version from passing for an origin.
+    /// Encodes the origin. The bits include a checksum, so that the plain sums in a share of an earlier version of
+    /// Folkmoot are not mistaken for an origin.
     fn bits(self) -> u64 {
         let check = xxh3_64_with_seed(&self.replica.incarnation.0, self.seq) >> 44;
         1 << 62 | check << 42 | u64::from(self.has_inherited) << 41 | u64::from(self.has_fallen) << 40 | self.seq
@@ -418,7 +427,8 @@ impl Origin {
 /// An assignment leaves only shares below this size. So they can grow over the whole range of the counter.
 const NET_MAX: i128 = 1 << 62;
 
-/// A value that was written to a counter.
+/// A write that sets a counter to a number, as opposed to an increment. It stores copies of the shares (the counts of
+/// the single replicas) that its writer saw, so that only their growth since then is added to `value`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub value: i128,
@@ -478,7 +488,8 @@ impl Assignment {
 
 // Removals
 
-/// New copies of shares, by the key of the cell that will store them.
+/// Copies of the counter shares that a write removes, by the key of the cell that will store the copies. If a
+/// concurrent increment brings a removed share back, readers subtract the copy, so that only the new increment counts.
 type Copies = BTreeMap<Vec<u8>, Vec<Share>>;
 
 /// The ops that a write needs if it removes the cells with these keys. Cells without shares need none.
@@ -546,7 +557,8 @@ pub fn is_needless(document: &dyn Lookup, cell: CellRef<'_>, replica_table: &Rep
         && !entries.iter().any(|(kind, entry)| Fold::of(entry).is_some_and(|fold| fold.is_cancelled(*kind, &removed)))
 }
 
-/// Members whose writes have not arrived, and may be concurrent with any removal.
+/// The members whose latest writes have not arrived, as hashes of their node ids. These writes may be concurrent with
+/// any removal of a counter, so the copies of removed shares that they could need must be kept: see [`is_awaited`].
 #[derive(Clone, Debug, Default)]
 pub struct AbsentMembers(BTreeSet<u64>);
 
@@ -646,10 +658,11 @@ fn split_off_oldest<'s, 'a>(shares: &mut Vec<(FieldKind, &'s Live<'a>)>) -> Vec<
     shares.split_off(COPIES_MAX)
 }
 
-/// A share of a counter, or a copy of it.
+/// One replica's contribution to a counter (its *share*) in decoded form, or the copy of a share that an assignment or
+/// a removal stores to remember how much of it was already counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Share {
-    /// A hash of the node. A later start of the node can take the share over.
+    /// A hash of the node. A later incarnation of the node can take the share over.
     node: u64,
     /// A hash of the replica and of the counter's type.
     writer: u64,

@@ -1,10 +1,11 @@
-//! Ties an edit to the document that it was made for, so that it stays out of a later one with the same name.
+//! Ties an edit to the document that it was made for. If the document is concurrently deleted and created again under
+//! the same name, the edit does not show up in the new document.
 //!
-//! Each creation of a document has an id, which its existence entry stores. A plain put passes on the ids of the
-//! entries that it replaces. Each value of an edit begins with the ids that its writer saw, and the edit is *lost*
-//! while the document has none of them. The values of a creation or a put need no ids, because a deletion that removes
-//! their existence entry has seen them too. The shares of counters have none, because an increment counts in any
-//! document with the name.
+//! Each creation of a document has an id, which its existence entry (the entry that makes the document visible) stores.
+//! A plain put passes on the ids of the entries that it replaces. Each value of an edit begins with the ids that its
+//! writer saw, and the edit is *lost* (hidden from readers) while the document has none of these ids. The values of a
+//! creation or a put need no ids, because a deletion that removes their existence entry has seen them too. The shares
+//! of counters have none, because an increment counts in any document with the name.
 //!
 //! Versions up to 0.3 wrote no ids. Their edits count in any document, and any edit counts in a document that they have
 //! put. Digests cover only the [`plain`] form of a value, as they do in version 0.4.
@@ -21,12 +22,14 @@ use super::cell::{CellKey, CellRef, EntryRef};
 use super::kind::FieldKind;
 use super::value::Value;
 
-/// Two creations have the same id once in four million times. Their edits then merge.
+/// Identifies one creation of a document, to tell it from earlier and later documents with the same name. The id is a
+/// hash of 22 bits, so two creations have the same id once in four million times. Their edits then merge.
 pub type Id = [u8; 3];
 
 const ID_BITS: u8 = 0b1100_0000;
 const NEWER: Id = [0xff; 3];
-/// An edit names at most this many concurrent creations. It loses against a deletion that has seen those.
+/// An edit names at most this many concurrent creations. The edit loses against a deletion that has seen the creations
+/// that it names.
 const EDIT_IDS_MAX: usize = 4;
 /// A put that would pass on more ids stores none, so that no edit is lost without a deletion.
 const PUT_IDS_MAX: usize = 1_024;
@@ -51,7 +54,8 @@ pub fn split<'a>(key: &[u8], value: &'a [u8]) -> (&'a [Id], &'a [u8]) {
     if !may_have_ids(value) {
         return (&[], value);
     }
-    // Decisions and elements of sets can begin with any byte. The former have no ids, and the latter are whole words.
+    // Decisions and elements of sets can begin with any byte. Decisions have no ids, and the value of an element is a
+    // multiple of 8 bytes long, which tells how many ids precede it.
     let len = match CellKey::tag_of(key).and_then(FieldKind::from_tag) {
         Some(FieldKind::Quorum) => 0,
         Some(kind) if kind.is_set() => (0..=value.len()).step_by(3).find(|len| len % 8 == value.len() % 8).unwrap_or(0),
@@ -84,7 +88,9 @@ pub fn begin(hash: u64) -> Vec<u8> {
     value
 }
 
-/// The creations of a document that no deletion has removed.
+/// The ids of those creations of a document that no deletion has removed. There are several if nodes created the
+/// document concurrently. An edit that names only other ids was made for a deleted document with the same name, and
+/// readers ignore it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Creations {
     /// Sorted.

@@ -1,4 +1,5 @@
-//! The difference between two texts, as edits that a person might have made.
+//! Diffs two texts, and returns edits that a person might have made. When a client writes the whole value of a `text`
+//! field, only these edits are applied, so that they can merge with concurrent ones.
 //!
 //! Short differences are compared letter by letter, longer ones word by word. A *stretch* is a changed range of the
 //! text. If less than half of a stretch stayed the same, the whole stretch is replaced. Two unrelated texts share
@@ -18,7 +19,8 @@ const WORDS_MAX: usize = 4 << 20;
 /// letter.
 const ALIKE_BYTES_MIN: usize = 512;
 
-/// Deletes `delete` characters at `at`, and inserts `insert` there. `at` counts code points of the old text.
+/// One edit in the diff of two texts: it deletes `delete` characters at `at`, and inserts `insert` there. `at` counts
+/// code points of the old text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Difference<'t> {
     pub at: usize,
@@ -26,7 +28,7 @@ pub struct Difference<'t> {
     pub insert: &'t str,
 }
 
-/// A stretch that changed, as byte ranges of the old and the new text.
+/// A range in which two texts differ (a hunk of their diff), as byte ranges of the old and the new text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stretch {
     pub old: Range<usize>,

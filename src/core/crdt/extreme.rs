@@ -1,5 +1,6 @@
-//! `max` and `min`: the largest or the smallest of the live values, in the order of [`Value::compare`]. They are stored
-//! as [registers](register). A write replaces the entries that it sees, so it must first compare its value with theirs.
+//! The field types `max` and `min`. Readers see the largest or the smallest of the live values, in the order of
+//! [`Value::compare`]. They are stored as [registers](register). A write replaces the entries that it sees, so it must
+//! first compare its value with theirs.
 
 use std::cmp::Ordering;
 
@@ -12,7 +13,7 @@ use super::plan::{Plan, Refusal};
 use super::register;
 use super::value::Value;
 
-/// The value that the field keeps.
+/// Says whether the largest or the smallest of several values wins: the difference between `max` and `min`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
     Largest,

@@ -1,9 +1,11 @@
-//! The cells of one field, or of one key of a map. Every type reads this form, and plans its writes on it.
+//! The unpacked cells of one field, or of one key of a map, as a list of [`TypedCell`]s (usually called `seen`). Every
+//! field type reads its value from this list, and plans its writes on it.
 //!
 //! A field can have cells of several kinds, because two nodes inferred different types, or because the schema changed.
 //! Usually these values conflict. But a [`counter`] and a [`set`] *continue* from the other kind of their family, and
-//! from a fitting value in the contested register. That value stays in its own cell, so it counts once, however many
-//! nodes build on it.
+//! from a fitting value in the contested register (the cell in which undeclared fields store plain values). To continue
+//! from a value means to include it: a counter adds its increments to an integer that was written earlier. That value
+//! stays in its own cell, so it counts once, however many nodes build on it.
 
 use smallvec::SmallVec;
 
@@ -12,7 +14,8 @@ use super::live::{Live, State};
 use super::value::Value;
 use super::{counter, set};
 
-/// A cell of a known kind. `sub` is the part of its key that depends on the kind.
+/// One cell of a field, unpacked for a read or a write, with the field type (`kind`) that its key names. `sub` is the
+/// rest of the key, whose meaning depends on the kind: for example, the element of a set or the key of a map.
 #[derive(Clone, Debug)]
 pub struct TypedCell<'a> {
     pub kind: FieldKind,
@@ -32,7 +35,8 @@ impl<'a> TypedCell<'a> {
     }
 }
 
-/// The kinds that have live entries, in the order of their tags.
+/// The field types under which one field has live entries, in the order of their tags. Usually there is one, but
+/// concurrent writes or a change of the schema can leave several.
 pub type Kinds = SmallVec<[FieldKind; 2]>;
 
 pub fn live_kinds(seen: &[TypedCell<'_>]) -> Kinds {
@@ -90,7 +94,8 @@ pub fn builds_on(kind: FieldKind, entry: &Live<'_>) -> bool {
     kind.is_counter() && counter::builds_on(kind, entry) || kind.is_set() && set::builds_on(entry)
 }
 
-/// The stored default of a counter has the form of a share, and loses even against an earlier value.
+/// The winning entry of the contested register, which is normally the latest. The stored default of a counter has the
+/// form of a share, and loses even against an earlier value.
 pub fn last_written<'s, 'a>(register: &'s State<'a>) -> Option<&'s Live<'a>> {
     register.live.iter().max_by_key(|entry| (!Value::is_count(entry.value), entry.rank()))
 }

@@ -1,6 +1,6 @@
-//! Flags. Both `true` and `false` are stored as entries, so a disabled flag differs from a missing one. If a flag is
-//! enabled and disabled concurrently, the schema determines which value wins. A flag is written like any
-//! [register](super::register).
+//! The field type `flag`, a boolean. Both `true` and `false` are stored as entries, so a disabled flag differs from a
+//! missing one. If a flag is enabled and disabled concurrently, the schema determines which value wins. A flag is
+//! written like any [register](super::register).
 
 use super::live::Live;
 use super::value::Value;

@@ -1,5 +1,6 @@
-//! `json`: any JSON. Objects merge key by key and lists merge element by element, at any depth. If one key gets several
-//! values concurrently, Automerge picks the same one on every node. Each value takes kilobytes and keeps its history.
+//! The field type `json`: any JSON value, stored as an Automerge document so that concurrent edits merge. Objects merge
+//! key by key and lists merge element by element, at any depth. If one key gets several values concurrently, Automerge
+//! picks the same one on every node. Each value takes kilobytes and keeps its history.
 //!
 //! This file writes. [`part`] reads, [`list`] keeps the order after moves, and [`merge`] finds what a merge has lost.
 
@@ -30,6 +31,7 @@ pub struct JsonEdit {
     pub begins_move: bool,
 }
 
+/// The [`Content`] of a `json` field: a tree of Automerge maps and lists.
 struct Tree;
 
 impl Content for Tree {
@@ -95,6 +97,7 @@ pub fn edit(
 
 type Done = Result<(), EditError>;
 
+/// Translates JSON values and the operations of a JSON Patch into changes of an Automerge document.
 struct Editor<'d> {
     document: &'d mut AutoCommit,
 }
@@ -161,7 +164,7 @@ impl Editor<'_> {
         self.write(parent, prop, Some(&old), new)
     }
 
-    /// Writes the values again that `old` and `new` share, apart from those in lists.
+    /// Writes the values that `old` and `new` share once more, apart from the values in lists.
     fn rewrite(&mut self, parent: &ObjId, old: &Part, new: &Json) -> Done {
         if container(new).is_none() && old.value == *new {
             // Automerge skips a write of the present value, so another one comes first.

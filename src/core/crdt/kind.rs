@@ -5,8 +5,8 @@ use std::str::FromStr;
 use super::named::{UnknownName, find, named};
 
 named! {
-    /// How a field merges. The number is part of every cell's key, on disk and on the wire. Never change or reuse a
-    /// number.
+    /// The CRDT type of a field, which decides how its concurrent writes merge. The number is part of every cell's key,
+    /// on disk and on the wire. Never change or reuse a number.
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
     #[repr(u8)]
     pub enum FieldKind {

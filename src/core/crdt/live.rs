@@ -1,4 +1,5 @@
-//! The entries of one cell. This is the input of every read rule and every plan.
+//! The unpacked form of one cell: its *live* entries, which hold a value and which no op has superseded, and its
+//! tombstones. Every field type computes its value from this form, and plans its writes on it.
 
 use smallvec::SmallVec;
 
@@ -6,7 +7,8 @@ use super::cell::{CellRef, Lookup, PlannedOp};
 use super::creation;
 use crate::clock::{Dot, HybridTime, ReplicaId, ReplicaTable};
 
-/// A live entry that holds a value.
+/// A value that is currently stored in a cell, with the id, the author and the time of the op that wrote it. *Live*
+/// means that no op has superseded it. A cell has several live entries after concurrent writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Live<'a> {
     /// The id of the op.
@@ -27,7 +29,8 @@ impl Live<'_> {
     }
 }
 
-/// The state of a cell when a write is planned.
+/// The unpacked entries of one cell at this replica: its current values and its tombstones. Reads compute a value from
+/// them, and a write chooses which of them to supersede.
 #[derive(Clone, Debug, Default)]
 pub struct State<'a> {
     /// The entries that no op has superseded.
@@ -73,7 +76,8 @@ impl<'a> State<'a> {
     }
 }
 
-/// A planned op on one cell.
+/// A planned op on one cell: the value to store, and the entries that it replaces. [`Change::at`] adds the key of the
+/// cell.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
     /// `None` removes the value.

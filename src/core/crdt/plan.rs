@@ -1,4 +1,5 @@
-//! What a type uses to write one field: it looks up cells, and appends ops.
+//! The context in which a field type *plans* a write, that is, turns a request such as "increment by 3" into ops
+//! without applying them. Through a [`Plan`], the type looks up the cells of the document, and appends its ops.
 
 use serde_json::Value as Json;
 
@@ -15,13 +16,14 @@ use crate::clock::{ReplicaId, ReplicaTable, Slot};
 /// The maximum nesting depth of a value. Every common JSON parser accepts more.
 pub const DEPTH_MAX: usize = 64;
 
-/// The replica that writes, and its transaction.
+/// The author of a write that is being planned: the local replica, and the facts about its current transaction.
 #[derive(Clone, Copy, Debug)]
 pub struct Writer<'a> {
     pub replica_table: &'a ReplicaTable,
     pub me: Slot,
     pub versioning: Versioning<'a>,
-    /// If true, a removal leaves no copies of shares.
+    /// If true, the removal of a counter stores no copies of its shares. This is for writes that are too large
+    /// otherwise.
     pub saves_room: bool,
 }
 
@@ -41,7 +43,8 @@ pub enum Refusal {
     TooDeep,
 }
 
-/// The write of one field, or of one key of a map.
+/// Collects the ops for the write of one field, or of one key of a map. It gives the field's type the document to read
+/// and the identity of the writer, and the type appends its ops to `out`.
 #[derive(Debug)]
 pub struct Plan<'p> {
     pub name: &'p str,

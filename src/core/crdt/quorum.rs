@@ -1,5 +1,6 @@
-//! A field that a quorum decides. Each decision is stored as an ordinary entry. So it is replicated and read like any
-//! other entry. The decision with the highest version wins. The writer and the order of the writes do not matter.
+//! The field type `quorum`, whose value a majority of the voters decides by consensus. Each decision is stored as an
+//! ordinary entry. So it is replicated and read like any other entry. The decision with the highest version wins. The
+//! writer and the order of the writes do not matter.
 //!
 //! An entry is `version u64, little-endian | value`, with the value in its canonical form. If the quorum decided to
 //! remove the value, the `value` part is empty.
@@ -13,7 +14,8 @@ use super::value::Value;
 
 const VERSION: usize = 8;
 
-/// A value that a quorum decided. `version` counts the decisions about the document.
+/// The value of a `quorum` field as the voters decided it by consensus. `version` counts the decisions about the
+/// document, so the entry with the highest version is the current one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Decided<'a> {
     pub version: u64,

@@ -157,7 +157,8 @@ pub fn siblings<'a>(live: &[Live<'a>]) -> Vec<Live<'a>> {
     sorted
 }
 
-/// The result of a resolver on the live entries.
+/// What readers see of a register once its resolver has dealt with concurrent writes: one value, or all different
+/// values if the resolver keeps them all.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Reading {
     One(Value),

@@ -55,7 +55,9 @@ pub fn is_plain_list(kinds: &[FieldKind], register: Option<&State<'_>>) -> bool 
     kinds == [FieldKind::Contested] && register.is_some_and(|register| register.live.len() == 1)
 }
 
-/// What an edit of one element knows about the set. It reads no other element, because a set may have millions.
+/// Plans the addition or the removal of one element of a set field. It holds only the field's type, the types that have
+/// live entries, and the contested register, which may have a list from before the field became a set. It reads no
+/// other element, because a set may have millions.
 #[derive(Debug)]
 pub struct Set<'a> {
     pub kind: FieldKind,
@@ -171,7 +173,9 @@ fn drop_element(
     }
 }
 
-/// A list that a set continues from: the id that hides its elements, and its encoded elements.
+/// A plain list whose elements count as elements of the set, because it was written before the field became a set, or
+/// is the field's default. The pair has the id under which removals hide elements of the list, and the encoded
+/// elements.
 type List = (ListId, BTreeSet<Vec<u8>>);
 
 /// The lists in the register, and the default. Another node may be storing the default right now.
@@ -238,7 +242,9 @@ fn has(state: &State<'_>) -> bool {
     state.live.iter().any(|entry| entry.value == ADDED)
 }
 
-/// Names a list in which an element is hidden.
+/// A hash that identifies a plain list whose elements count as elements of a set, such as a list that was written
+/// before the field became a set. To remove one of these elements, a node stores the id of the list in the element's
+/// cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ListId([u8; 8]);
 

@@ -11,7 +11,8 @@ use super::difference::differences;
 use super::register;
 use crate::clock::ReplicaId;
 
-/// A step of an edit. The steps of an edit are applied together. Positions count Unicode code points.
+/// One step in an edit of a `text` field: a replacement of the whole text, or a splice. The steps of an edit are
+/// applied together. Positions count Unicode code points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TextEdit<'a> {
     /// Replaces the text. Edits only the places where the old and the new text differ.
@@ -42,6 +43,7 @@ impl TextEdit<'_> {
     }
 }
 
+/// The [`Content`] of a `text` field: an Automerge text.
 struct Text;
 
 impl Content for Text {

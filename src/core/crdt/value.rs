@@ -1,4 +1,5 @@
-//! Values: one kind byte, then the payload. The length is stored outside of the value.
+//! The values that cells store, and their binary encoding: one kind byte, then the payload. The length is stored
+//! outside of the value.
 //!
 //! The form is canonical: equal values have equal bytes. So values can be compared, hashed and kept in sets as bytes.
 //! An integer is zigzag-encoded, in as few little-endian bytes as possible.
@@ -26,7 +27,8 @@ const BYTES: u8 = 5;
 const JSON: u8 = 6;
 const COUNT: u8 = 7;
 
-/// The value of an entry.
+/// The decoded value of an entry in a cell: a JSON scalar, bytes, a whole array or object, or one replica's share of a
+/// counter.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Value {
     /// JSON's `null`.

@@ -29,7 +29,8 @@ pub const VALUE_BYTES_MAX: usize = 8 << 20;
 /// The dots that an op supersedes. Most ops supersede none or one.
 pub type Dots = SmallVec<[Dot; 2]>;
 
-/// A change to a cell. It borrows its data.
+/// An op: one change of one cell of a document, which stores a value or a removal and names the entries that it
+/// supersedes. It borrows its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpRef<'a> {
     /// `collection/id`.
@@ -41,7 +42,8 @@ pub struct OpRef<'a> {
     pub supersedes: Dots,
 }
 
-/// A batch whose ops are still encoded.
+/// Consecutive ops of one replica under one signature, which is the unit that nodes send, store and apply. The ops are
+/// still encoded: [`Batch::read_ops`] decodes them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch<'a> {
     pub replica: Slot,
@@ -77,7 +79,8 @@ pub trait Naming {
     fn read(&self, reader: &mut Reader<'_>) -> Result<Slot, DecodeError>;
 }
 
-/// Names replicas by this node's own slots. A node uses this naming for all ops that it sends.
+/// The [`Naming`] in which encoded ops refer to replicas by this node's own slots (its short local numbers for them). A
+/// node uses this naming for all ops that it sends.
 #[derive(Debug, Clone, Copy)]
 pub struct OwnSlots;
 
@@ -93,7 +96,8 @@ impl Naming for OwnSlots {
     }
 }
 
-/// Names replicas by a peer's slots. The peer announces the replica of a slot before it first uses the slot on a link.
+/// Translates a peer's slots (its short local numbers for replicas) into ours, in order to decode the ops that the peer
+/// sends. The peer announces the replica of a slot before it first uses the slot on a link.
 #[derive(Debug, Clone, Default)]
 pub struct PeerSlots {
     /// Our slot for each announced slot. In an old cluster, most pages stay empty.
@@ -146,7 +150,8 @@ impl Naming for &PeerSlots {
     }
 }
 
-/// Names replicas by full ids. Signatures and the log use this form.
+/// The [`Naming`] in which encoded ops refer to replicas by their full ids, which mean the same on every node.
+/// Signatures and the log use this form.
 #[derive(Debug, Clone, Copy)]
 pub struct FullIds<'a> {
     pub replica_table: &'a ReplicaTable,
@@ -165,7 +170,8 @@ impl Naming for FullIds<'_> {
     }
 }
 
-/// Writes ops one after another.
+/// Encodes the ops of a batch, one after another. To save bytes, it writes the document's name and the time of each op
+/// relative to the previous op.
 #[derive(Debug)]
 pub struct OpWriter<N> {
     writer: Writer,

@@ -18,7 +18,8 @@ static SCHEMAS: LazyLock<BTreeMap<String, Schema>> =
 const UNUSED: [(&str, &str); 5] =
     [("agents", "heartbeat"), ("workers", "cpu"), ("workers", "disk"), ("workers", "load"), ("workers", "memory")];
 
-/// A declared type that would break a built-in workflow.
+/// The error for a user's schema of a built-in collection, such as `vms`, that declares a field in a way that would
+/// break the built-in workflows.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "field `{field}` of `{collection}` must stay of type {needed}, because the built-in commands need it: leave the \

@@ -1,4 +1,5 @@
-//! Loads texts and JSON values into the cache. A large value is slow to read if it is not cached.
+//! Warms the cache of Automerge documents for the `text` and `json` fields of a document. A large value is *cold*, and
+//! slow to read, while it is not cached.
 //!
 //! [`collaborative`](crate::crdt::collaborative) caches what it loads. So load a document once before you take a lock.
 //! Reading it under the lock is then fast.

@@ -29,7 +29,8 @@ pub struct BuiltinCollection {
     properties: &'static [Property],
 }
 
-/// The plain writes that a collection takes.
+/// Which direct writes and deletions by clients (*plain* writes) a built-in collection accepts. All other changes must
+/// go through the built-in commands that own the collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writes {
     /// Clients may write and delete.
@@ -44,7 +45,8 @@ pub enum Writes {
     Definitions,
 }
 
-/// A way in which a built-in collection differs from others.
+/// A special rule that applies to some built-in collections, such as "only admins may read it" or "exports leave it
+/// out". The table [`ALL`] lists the properties of each collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Property {
     /// All nodes depend on the documents. No schema, policy or resolved conflict changes how they read.

@@ -1,4 +1,5 @@
-//! Reads and writes the decisions of a quorum in a document.
+//! Stores the values that the voters have decided by consensus in the `quorum` fields of a document, and reads them
+//! back. Each decision becomes an ordinary entry, so it replicates like any other write.
 
 use super::leftovers;
 use super::packed::Document;
@@ -9,7 +10,8 @@ use crate::crdt::creation::{Creations, Id};
 use crate::crdt::quorum::{Decided, latest, publish};
 use crate::crdt::{FieldKind, State};
 
-/// The decided field that names the [owners](crate::engine::consensus::owners) of the others.
+/// The name of a hidden decided field that lists the [owners](crate::engine::consensus::owners) of the other decided
+/// fields: the creations of the document for which the decisions were made.
 pub const OWNERS: &str = "\0";
 /// The first byte of the value of [`OWNERS`].
 pub const OWNERS_KIND: u8 = 0x3e;

@@ -23,7 +23,8 @@ use crate::crdt::{json, text};
 /// The maximum number of small edits that one write can make without drafts.
 const QUICK_EDITS_MAX: usize = 16;
 
-/// The new value of a collaborative field.
+/// What a write asks of a `text` or `json` field: edits of the text, a whole new JSON value, or the operations of a
+/// JSON Patch. [`Drafts`] computes the Automerge change for it.
 #[derive(Clone, Copy, Debug, Hash)]
 pub enum NewValue<'a> {
     Text(&'a [TextEdit<'a>]),
@@ -36,7 +37,9 @@ pub enum NewValue<'a> {
     },
 }
 
-/// The computed edits, in the order in which a plan asks for them.
+/// Supplies the plan of a write with its edits of `text` and `json` fields, which can be slow to compute. It either
+/// computes an edit on the spot, or hands out one that an earlier plan has computed without the replica's lock (a
+/// *draft*). The drafts are kept in the order in which a plan asks for them.
 #[derive(Debug)]
 pub struct Drafts {
     mode: Mode,
@@ -44,6 +47,7 @@ pub struct Drafts {
     quick: Cell<usize>,
 }
 
+/// Says what [`Drafts`] does if a plan needs an edit that has not been computed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     /// Computes missing drafts, however long that takes.

@@ -17,7 +17,8 @@ use crate::crdt::text::TextEdit;
 
 pub use crate::crdt::cell::PlannedOp;
 
-/// A write of one document.
+/// A request to change one document: to replace it, to edit some of its fields, or to delete it. The planner turns it
+/// into ops.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Write {
     /// Sets the whole document, and writes each value even if it is unchanged. Creates the document if it does not exist.

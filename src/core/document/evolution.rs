@@ -1,5 +1,5 @@
-//! Changes of a schema: which of them are safe while other nodes still use the old schema, and how two concurrent
-//! changes merge.
+//! Schema evolution: checks which changes of a schema are safe while other nodes still use the old schema, and merges
+//! two concurrent changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,8 @@ pub const FORMER_NAMES_MAX: usize = 16;
 /// The maximum size of a default, as JSON. Each read of a document without the field copies it.
 pub const DEFAULT_BYTES_MAX: usize = 4_000;
 
-/// A new schema would hide or misread the writes of nodes that still have the old one.
+/// The reason why a change of a schema is refused: the new schema would hide or misread the writes of nodes that still
+/// have the old one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Incompatible {

@@ -20,7 +20,8 @@ use crate::crdt::set::{self, Set};
 use crate::crdt::text::TextEdit;
 use crate::crdt::{FieldKind, State, extreme, map, quorum, register};
 
-/// Which parts of a value a write names. `docs/data/merges.md` has the rules.
+/// Says how much of a field's new value a write stores: all parts, or only those that have changed. This matters in a
+/// merge, because only a part that was written survives a concurrent removal. `docs/data/merges.md` has the rules.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Intent<'r> {
     /// A plain put. It writes all parts, so that the value survives a concurrent removal.
@@ -39,7 +40,8 @@ impl Intent<'_> {
     }
 }
 
-/// The properties of a write that apply to all its fields.
+/// The context that all fields of one write share while it is planned: the schema, the precomputed edits of texts, the
+/// writer, and whether the write creates or restores the document.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Occasion<'a> {
     pub schema: &'a Schema,
@@ -51,7 +53,8 @@ pub(super) struct Occasion<'a> {
     pub is_restore: bool,
 }
 
-/// Plans the ops of one field.
+/// Turns the write of one field, or of one key of a map, into ops. It chooses the field's type from the schema or from
+/// the values, checks that the write suits that type, and calls the type's own code.
 #[derive(Debug)]
 pub(super) struct FieldPlan<'p> {
     pub declared: Option<Field>,

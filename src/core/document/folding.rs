@@ -1,4 +1,5 @@
-//! Finds the counters of a document, so that the shares of forgotten members can be [folded](fold).
+//! Plans the compaction of all counters in a document. In each counter, the shares (the counts of single replicas) of
+//! members that the cluster has forgotten for good are [folded](fold) into one entry.
 
 use super::view::{exists, for_each_field};
 use super::{Document, PlannedOp, Schema};

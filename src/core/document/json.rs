@@ -7,7 +7,8 @@ use super::number::check_numbers;
 /// The byte order mark. Some editors and shells on Windows put it at the start of each UTF-8 file.
 pub const BOM: &str = "\u{feff}";
 
-/// The reason why a text was not read. Lines and columns count from 1. They are 0 if the place is unknown.
+/// The reason why a JSON text from outside was refused, and where in the text. Lines and columns count from 1. They are
+/// 0 if the place is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}{}", place(*.line, *.column))]
 pub struct JsonError {

@@ -85,12 +85,14 @@ pub fn possible_kind_conflicts(document: &Document) -> Vec<Vec<u8>> {
     found
 }
 
-/// How the types of one register relate to each other.
+/// Says whether a field, or one key of a map, has live values of several types, and if so, whether these values combine
+/// into one or are in conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KindRelation {
     /// The register has at most one type.
     None,
-    /// A counter, a set or a text continues from the other types.
+    /// A counter, a set or a text includes the values of the other types, as a counter does that counts on from a plain
+    /// integer.
     Continues,
     Conflict,
 }

@@ -1,9 +1,11 @@
-//! The cells that outlive a deletion.
+//! Finds the edits that were concurrent with the deletion of their document, and whose entries therefore outlive it.
+//! Readers do not see these edits, but a conflict reports them.
 //!
 //! A deletion removes the entries that its node has seen. The entries of a concurrent edit stay in the hidden document.
-//! These *leftovers* are replicated state, so all nodes find the same lost edits in them. If somebody has
-//! created the document again, the ids of [`creation`] tell them apart from the new entries. Decisions have
-//! no ids, so their [owners](crate::engine::consensus::owners) tell whether all of them are leftovers.
+//! These *leftovers* are replicated state, so all nodes find the same lost edits in them. If somebody has created the
+//! document again, the ids of [`creation`] tell them apart from the new entries. The values that a quorum has decided
+//! carry no such ids. For them, one list of [owners](crate::engine::consensus::owners) names the creations that they
+//! belong to, and tells whether all of them are leftovers.
 
 use std::borrow::Cow;
 use std::cell::LazyCell;
@@ -34,8 +36,9 @@ pub fn creations(document: &Document) -> Creations {
     document.cell(EXISTENCE_KEY).map(Creations::of).unwrap_or_default()
 }
 
-/// The values of a deleted document, or those of its lost edits in its successor. Each comes as a cell of its own.
-/// Expiry marks and records of removed increments are left out, because they are freed by other rules.
+/// The leftovers of a document: all its values if it is deleted, or the values of the lost edits if it was created
+/// again. Each comes as a cell of its own. Expiry marks and records of removed increments are left out, because they
+/// are freed by other rules.
 pub fn of(document: &Document) -> impl Iterator<Item = CellRef<'_>> {
     let (is_deleted, creations) = (is_deleted(document), creations(document));
     let has_lost_decisions = decided::are_lost(document);
@@ -77,8 +80,8 @@ pub fn without(document: &Document) -> Cow<'_, Document> {
     own
 }
 
-/// Ties the ops of an edit to the document as it is now. Those of a creation or a plain put stay as they are, and so
-/// do increments.
+/// Ties the ops of an edit to the document as it is now. Each value gets the ids of the document's creations as a
+/// prefix. The ops of a creation or a plain put stay as they are, and so do increments.
 pub(super) fn tie(collection: &str, document: &Document, ops: &mut [PlannedOp]) {
     if !are_listed(collection) || ops.iter().any(|op| op.key == EXISTENCE_KEY) {
         return;
@@ -106,7 +109,8 @@ fn is_of_host(collection: &str, key: &[u8]) -> bool {
         && CellKey::decode(key).is_some_and(|key| VM_FIELDS_OF_HOST.contains(&key.field) || key.field == "restarts")
 }
 
-/// The edits that lost against the deletion of a document.
+/// The edits of a document that were concurrent with its deletion and lost against it, in the form in which a conflict
+/// shows them.
 #[derive(Debug, Default)]
 pub struct LostEdits {
     /// One for each replica, the newest first. Its value is an object with the fields that the replica wrote.

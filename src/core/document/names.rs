@@ -1,4 +1,4 @@
-//! Renamed fields. A rename moves no data: the cells of a field keep its first name, the *stored name*.
+//! Lets a schema rename fields. A rename moves no data: the cells of a field keep its first name, the *stored name*.
 //!
 //! Reads show the *current name*, and writes accept every name. So nodes with the old and the new schema write to the
 //! same cells, and their writes merge as if there had been no rename.

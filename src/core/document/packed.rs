@@ -1,4 +1,5 @@
-//! A document stores its cells in one or more pages.
+//! [`Document`], the form in which a node holds a document in memory: its cells, sorted by key and packed into one or
+//! more copy-on-write pages.
 
 use smallvec::SmallVec;
 
@@ -16,7 +17,8 @@ pub struct Document {
     pages: PageList,
 }
 
-/// The rows on disk that an edit changed.
+/// The pages of a document that the write of one cell has changed, by id. Each page is a row on disk, so this tells the
+/// caller which rows it must write or delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Touched {
     Page(u32),

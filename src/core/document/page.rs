@@ -12,7 +12,8 @@ pub const PAGE_BYTES_MAX: usize = 4096;
 
 const CELL_HEADER: usize = 6;
 
-/// A sorted sequence of cells. The `id` is unique within the document, and identifies the page's row on disk.
+/// A block of a document's cells, sorted by key and packed into one buffer. The `id` is unique within the document, and
+/// identifies the page's row on disk.
 ///
 /// Copies of a page share their bytes until one of them changes.
 #[derive(Clone, Debug)]
@@ -23,8 +24,8 @@ pub struct Page {
     buffer: Arc<[u8]>,
 }
 
-/// The number of bytes that the cells take in the buffer, and whether one of them has a value. Two fields would cost
-/// each document 8 bytes more.
+/// Two facts about a page, packed into one word: the number of bytes that its cells take in the buffer, and whether any
+/// cell has a value and not only tombstones. Two fields would cost each document 8 bytes more.
 #[derive(Clone, Copy, Debug, Default)]
 struct Content(u32);
 
@@ -44,7 +45,8 @@ impl Content {
     }
 }
 
-/// The position of an existing cell, or the position at which to insert a new cell.
+/// The result of looking up a key in a page: the byte range of the existing cell, or the offset at which to insert a
+/// new cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     Found { start: usize, end: usize },
@@ -243,7 +245,7 @@ fn lengths(header: &[u8; CELL_HEADER]) -> (usize, usize) {
     (u16::from_le_bytes([a, b]) as usize, u32::from_le_bytes([c, d, e, f]) as usize)
 }
 
-/// Iterates over cells, sorted by key.
+/// Iterates over the cells of one page, in the order of their keys.
 #[derive(Clone, Debug, Default)]
 pub struct Cells<'a> {
     rest: &'a [u8],

@@ -1,4 +1,5 @@
-//! The pages of a document. Most documents have one page, and then the list is no larger than this page.
+//! The list in which a document keeps its pages. Most documents have one page, so the list stores a single page inline,
+//! and is then no larger than that page.
 
 use std::ops::{Deref, DerefMut};
 

@@ -33,7 +33,8 @@ use crate::crdt::{FieldKind, State, Value, counter, creation};
 
 pub use super::edit::{Edit, PlanError, PlannedOp, Write};
 
-/// The context that a replica needs to plan a write.
+/// Everything besides the document that a replica needs to turn a write into ops: the schema, its own identity, the
+/// facts about the transaction, and some options.
 #[derive(Clone, Copy, Debug)]
 pub struct Planner<'a> {
     pub schema: &'a Schema,
@@ -43,8 +44,8 @@ pub struct Planner<'a> {
     pub versioning: Versioning<'a>,
     /// Precomputed edits of texts and JSON values.
     pub drafts: &'a Drafts,
-    /// If true, a put is an edit, and a removal leaves no copies of shares. This is for writes that are too large
-    /// otherwise.
+    /// If true, a put writes only what differs, and the removal of a counter stores no copies of its shares. This is
+    /// for writes that are too large otherwise.
     pub saves_room: bool,
     /// False if the document is known to have no [`leftovers`]. To look for them takes long in a large one.
     pub may_have_leftovers: bool,
@@ -211,7 +212,8 @@ impl<'a> Planner<'a> {
         out.push(state.replace(value).at(EXISTENCE_KEY.to_vec()));
     }
 
-    /// A put usually names everything, and wins over a concurrent deletion.
+    /// True if a put must write only what differs, as an edit does. A put usually writes everything, and wins over a
+    /// concurrent deletion.
     ///
     /// - Not in built-in collections: a stale copy of a VM would name a stopped host as running again. Internal
     ///   documents have no such parts, and the record of a repeated write must survive its expiry.
@@ -239,7 +241,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Plans the fields of one write, and appends their ops to `out`.
+/// Turns one write of a document into ops, field by field, and appends the ops to `out`.
 struct DocumentPlan<'p> {
     occasion: Occasion<'p>,
     intent: Intent<'p>,
@@ -433,8 +435,8 @@ fn edit_field(field: &mut FieldPlan<'_>, edit: &Edit, intent: Intent<'_>) -> Res
     }
 }
 
-/// A temporary copy of the document, to which planned ops are applied. The ops get placeholder dots. Only the changed
-/// pages are really copied.
+/// A scratch copy of the document, to which planned ops are applied, so that later edits of the same write see the
+/// earlier ones. The ops get placeholder dots. Only the changed pages are really copied.
 struct Draft {
     document: Document,
     me: Slot,

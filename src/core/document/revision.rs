@@ -1,7 +1,8 @@
 //! Turns a patch, or a whole document that is meant as an edit, into the changes of single fields.
 //!
 //! These writes refer to the document as readers see it: after defaults and resolvers. The planner knows neither, so a
-//! [`Revision`] tells it the old and the new value of each field, and which parts the writer named.
+//! [`Revision`] tells it the old and the new value of each field, and which parts the writer *named*, that is,
+//! mentioned in the patch. A named part is written even if its value stays the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,9 @@ const PATCHED_BYTES_MAX: usize = 8 << 20;
 
 type Fields = Map<String, Json>;
 
-/// A change that refers to the document as readers see it.
+/// A change of a document that is expressed against the JSON that readers see, after defaults and resolvers: a JSON
+/// Merge Patch, a JSON Patch, or a new version of the whole document. [`Revision::new`] works out which fields it
+/// changes.
 #[derive(Clone, Debug)]
 pub enum Patch {
     /// A JSON Merge Patch (RFC 7396).
@@ -38,7 +41,8 @@ pub enum Patch {
     Restore(Fields),
 }
 
-/// The changes of a [`Patch`], field by field.
+/// A [`Patch`] after it was applied to the document that readers see: the old and the new value of each field that must
+/// be written. The planner turns it into ops.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Revision {
     pub(super) fields: Vec<Revised>,
@@ -46,7 +50,8 @@ pub struct Revision {
     pub(super) is_restore: bool,
 }
 
-/// A field that a patch changes or names.
+/// One field of a [`Revision`], with its value before and after the patch. The field is listed because the patch
+/// changes it, or mentions it with the value that it already has.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Revised {
     pub name: String,
@@ -57,7 +62,8 @@ pub(super) struct Revised {
     pub steps: Vec<JsonEdit>,
 }
 
-/// The parts of a field that are written even if they are unchanged.
+/// The parts of a field that a patch mentions explicitly. They are written even if their value is unchanged, so that
+/// the write counts against a concurrent change or removal.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Named {
     pub is_whole: bool,
@@ -70,10 +76,10 @@ pub(super) struct Named {
 /// The reason why a patch does not apply. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
-    /// The names of its fields are not valid.
+    /// The patch has different values under two names of one renamed field.
     #[error(transparent)]
     Names(#[from] PlanError),
-    /// It does not fit the document.
+    /// The patch does not fit the document.
     #[error("{0}")]
     Conflict(String),
 }

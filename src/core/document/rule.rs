@@ -60,7 +60,8 @@ pub struct Rule {
     pub exclusive: Option<String>,
 }
 
-/// Selects documents of another collection, counts them, and can add up one of their fields.
+/// The `over` clause of a schema's rule. It selects documents of another collection, counts them, and can add up one of
+/// their fields, so that the rule can check a limit such as the memory of all VMs on a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Over {

@@ -48,7 +48,8 @@ pub const INDEXES_MAX: usize = 8;
 /// The fields that [`Schema::embed`] adds: the vector, the name of its model, and a hash that ties it to its text.
 pub const EMBEDDING_FIELDS: [&str; 3] = ["embedding", "embedding_model", "embedding_hash"];
 
-/// The declared fields of a collection, by name. The types of all other fields are inferred.
+/// The schema of a collection: the type and the resolver of each declared field, the rules for whole documents, and the
+/// indexes. The types of all undeclared fields are inferred.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "Written")]
 pub struct Schema {
@@ -111,7 +112,8 @@ impl TryFrom<Written> for Schema {
     }
 }
 
-/// Everything that a schema says about one field.
+/// Everything that a schema says about one field, after validation: its merge rules, the settings of its resolver, its
+/// default and its former names.
 #[derive(Deserialize)]
 #[serde(try_from = "Declaration")]
 struct Declared {

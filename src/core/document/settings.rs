@@ -1,4 +1,5 @@
-//! The settings of a field's resolver.
+//! The options that a schema or a policy can give to the resolver of a field, which chooses or merges concurrent
+//! values.
 //!
 //! | key | applies to | meaning |
 //! |---|---|---|

@@ -1,4 +1,5 @@
-//! Reads TOML from outside. Use [`from_toml`] or [`check_toml`], because the crate `toml` can overflow the stack.
+//! Parses untrusted TOML, such as a user's schema or policy. Use [`from_toml`] or [`check_toml`] for it, because deeply
+//! nested input can make the crate `toml` overflow the stack.
 
 use std::ops::Range;
 

@@ -1,4 +1,5 @@
-//! A document in the form that clients read.
+//! Reads a stored document into the form that clients see: a JSON value for each field, and the concurrent values
+//! (*siblings*) of the fields that are in conflict.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,8 @@ pub use folkmoot_base::conflict::{Sibling, present};
 /// A read reserves room for this many fields at its start.
 const FIELDS_EXPECTED: usize = 16;
 
-/// The contents of a document.
+/// A document as readers see it: the JSON value of each field, and the concurrent values of the fields that are in
+/// conflict.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct DocumentView {
     /// The fields, sorted by name.
@@ -196,7 +198,8 @@ impl DocumentView {
     }
 }
 
-/// The value of one field, read from its own cells only.
+/// The result of reading a single field from its own cells, without building the view of the whole document. If the
+/// field has concurrent values, the result is `Contested`, and the caller must read the whole document.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FieldValue {
     /// The field has no value.

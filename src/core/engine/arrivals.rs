@@ -23,7 +23,8 @@ const PART: u64 = 8;
 /// The maximum expected difference between the timestamp of a live op and its arrival time, if all clocks are correct.
 pub const STAMP_ERROR_MS: u64 = 1_000;
 
-/// At `at_us`, this node had all ops up to `seq`.
+/// A point in the arrival history of one replica's ops: at the monotonic time `at_us`, this node had all ops of that
+/// replica up to `seq`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Arrival {
     seq: u64,
@@ -34,11 +35,13 @@ struct Arrival {
     live: bool,
 }
 
-/// The arrivals of each replica's ops, in order.
+/// The times at which the ops of each replica arrived at this node. From them, the node computes the age of a value,
+/// for example for a time to live, without having to trust the clock of the writer.
 #[derive(Debug, Default)]
 pub struct Arrivals {
+    /// The arrivals of each replica's ops, oldest first.
     by_replica: BTreeMap<Slot, Vec<Arrival>>,
-    /// By slot: all arrivals of a replica that has ended, as one.
+    /// Indexed by slot: for each replica that will never write again, all its arrivals merged into one.
     ended: Vec<Option<Arrival>>,
     /// The clock after the last catch-up.
     caught_up: Clock,

@@ -67,7 +67,8 @@ impl Config {
     }
 }
 
-/// Says when the cluster gives up on a member.
+/// The timeouts after which the cluster gives up on an unreachable member. The member first *expires*: nobody waits for
+/// it any more, but it can return. An ephemeral member is later *forgotten*, and then cannot return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expiry {
     /// The member expires when the voters have not reached it for this long, in ms.

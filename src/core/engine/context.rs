@@ -1,7 +1,9 @@
-//! The two contexts of the parts that write ops, apply them, or exchange them with peers.
+//! The two contexts that the replica passes to its parts (its components, such as gossip and sync) when they write ops,
+//! apply ops, or exchange ops with peers. A context is a set of borrowed fields of the replica, so it limits what a
+//! part can read and change during one call.
 //!
-//! Most of these parts only talk. They get a [`LinkContext`], with which they cannot change a cell or the clock. The
-//! few that do that get a [`DataContext`].
+//! Most of these parts only exchange messages. They get a [`LinkContext`], with which they cannot change a cell or the
+//! vector clock. The few parts that must change them get a [`DataContext`].
 
 use std::ops::Deref;
 
@@ -19,7 +21,8 @@ use super::{Config, Now};
 use crate::clock::{HybridClock, NodeId, ReplicaId, Slot};
 use crate::document::batch::OpRef;
 
-/// Lent to a part that changes documents: by a local write, a received batch, or the end of a catch-up.
+/// The fields of the replica that a part borrows while it changes documents, which happens in a local write, for a
+/// received batch, and at the end of a catch-up. Unlike a [`LinkContext`], it gives write access to the state.
 pub(super) struct DataContext<'a> {
     pub now: Now,
     pub config: &'a Config,
@@ -36,7 +39,8 @@ pub(super) struct DataContext<'a> {
     pub out: &'a mut Outbox,
 }
 
-/// Lent to a part that talks to peers.
+/// The fields of the replica that a part borrows while it exchanges messages with peers. The part can send messages and
+/// read the state, but it cannot change a cell or the vector clock.
 pub(super) struct LinkContext<'a> {
     pub now: Now,
     pub config: &'a Config,
@@ -50,7 +54,8 @@ pub(super) struct LinkContext<'a> {
     pub out: &'a mut Outbox,
 }
 
-/// A part can read the value, but only the methods of its context can change it.
+/// A mutable borrow that a part can only read through. The methods of the contexts in this module can still change the
+/// value, so a part can make only the changes that these methods offer.
 pub(super) struct ReadOnly<'a, T>(&'a mut T);
 
 impl<'a, T> ReadOnly<'a, T> {

@@ -13,7 +13,8 @@ use crate::clock::{HybridTime, ReplicaId};
 /// The number of shards in the fingerprint. A document belongs to shard `document hash mod SHARDS`.
 pub const SHARDS: usize = 4096;
 
-/// A set of shards.
+/// A set of shard numbers, as a bitmap. A shard is one of the [`SHARDS`] hash buckets of documents for which the
+/// fingerprint has a separate sum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shards(Box<[u64; SHARDS / 64]>);
 
@@ -68,7 +69,8 @@ pub fn shard_of(document_hash: u64) -> usize {
     document_hash as usize % SHARDS
 }
 
-/// The sum of each shard, and the total.
+/// An order-independent hash of the state, with which nodes detect that their data has diverged. It holds the sum of
+/// the entry hashes in each shard of documents, and the total of all shards.
 #[derive(Clone, Debug)]
 pub struct Fingerprint {
     shards: Vec<u128>,

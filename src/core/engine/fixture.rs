@@ -1,4 +1,5 @@
-//! The contents of all contexts, so that a test can run one part without a replica.
+//! A test fixture with all the fields that the parts of the engine normally borrow from a replica. With it, a test can
+//! run one part alone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use crate::clock::{Clock, ClusterId, HybridClock, Incarnation, NodeId, ReplicaId
 use crate::document::draft::Drafts;
 use crate::document::{Address, Write};
 
-/// Nothing runs here unless the test calls it. Use [`lend`] to get a context.
+/// A stand-in for a replica in the test of a single part. It only holds state, so nothing runs unless the test calls
+/// it. Use [`lend`] to get the context that the part needs.
 pub(super) struct Fixture {
     pub now: Now,
     pub config: Config,

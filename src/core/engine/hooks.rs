@@ -1,7 +1,8 @@
 //! Hooks that let the simulator plant a bug on purpose, or run rare code paths more often.
 //!
-//! The hooks work only with debug assertions, so that one build runs every mutant. In a release build, the compiler
-//! removes them. A cargo feature would not be safe: any crate of a build could turn it on for all others.
+//! A planted bug is called a *mutant*. It shows whether the tests would notice such a bug. The hooks work only with
+//! debug assertions, so that one build runs every mutant. In a release build, the compiler removes them. A cargo
+//! feature would not be safe: any crate of a build could turn it on for all others.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,7 +20,8 @@ pub struct Hooks {
     levels_behind: u64,
 }
 
-/// The state of a random generator. It is atomic only so that a part needs no write access to its settings.
+/// The state of the random generator that decides when [`Hooks::rare`] takes a rare path. It is atomic only so that it
+/// can advance behind a shared reference, because the parts of the engine cannot change their settings.
 #[derive(Debug, Default)]
 struct Dice(AtomicU64);
 

@@ -1,5 +1,5 @@
 //! Incidents: the faults that a replica detects. They go into the log and the audit. Users see them as built-in alerts
-//! of the same names: see `domain/alerts`.
+//! of the same names: see `folkmoot_fleet::alerts`.
 
 use serde::Serialize;
 

@@ -1,7 +1,7 @@
-//! Keeps the indexes that schemas declare. They are in memory only, and hold the values that readers see.
+//! Maintains the secondary indexes that schemas declare. They are in memory only, and hold the values that readers see.
 //!
-//! A write only notes its document. The noted documents are indexed together when there are enough of them, or when a
-//! search needs the indexes. This is faster, because the cache misses of the documents in a group overlap.
+//! A write only marks its document as dirty. The dirty documents are indexed together when there are enough of them, or
+//! when a search needs the indexes. This is faster, because the cache misses of the documents in a group overlap.
 //!
 //! A start, a new schema or a large catch-up affects too many documents for one step. These documents are indexed in
 //! portions, between other inputs. In the meantime the indexes of the collection are *behind*, and no search uses them.
@@ -77,17 +77,20 @@ struct Table {
     staged: Vec<(u32, Option<Key>)>,
 }
 
-/// The numbers of the changed documents that still need indexing. Each is listed once.
+/// The dirty set of one collection: the changed documents that still need indexing, by their numbers in the state. The
+/// bitmap ensures that each document is listed only once.
 #[derive(Debug, Default)]
 struct Pending {
     numbers: Vec<u32>,
     bits: Vec<u64>,
 }
 
-/// An index that is freed in portions. Freeing a million keys at once would stop the node for too long.
+/// An index that is no longer used, and whose memory is freed in portions. Freeing a million keys at once would stop
+/// the node for too long.
 struct Dropped(Box<dyn Iterator<Item = ()> + Send + Sync>);
 
-/// Indexing reads the feed of the state. It changes no cell.
+/// The fields of the replica that the indexes borrow for one call. The state is mutable only so that they can read its
+/// feed of changes. Indexing changes no cell.
 pub(super) struct Context<'a> {
     pub config: &'a Config,
     pub schemas: &'a Schemas,

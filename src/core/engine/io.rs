@@ -31,7 +31,8 @@ impl Now {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LinkId(pub u64);
 
-/// The id of one [`Output::Persist`].
+/// The id of one disk write. The replica issues it in [`Output::Persist`], and the caller passes it back when the write
+/// is durable or has failed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Ticket(pub u64);
 
@@ -151,7 +152,8 @@ pub enum Output {
     },
     /// Check this signature when convenient. Pass [`Input::Forged`] if it is wrong.
     Verify(Signed),
-    /// Run this check without the replica, then pass [`Input::Checked`]. The next one comes only after that.
+    /// Run this check without the replica, then pass [`Input::Checked`]. The replica asks for the next check only after
+    /// it has this result.
     Check(Box<RuleCheck>),
     /// Pass this message of a peer to the [`Exchange`](crate::history::archive::Exchange).
     Archive {
@@ -164,7 +166,8 @@ pub enum Output {
     Emit(Event),
 }
 
-/// A hash with a signature that is not checked yet. The signer must be the node of `replica`.
+/// The digest of a received batch, with a signature that is not verified yet. The caller verifies it later, outside the
+/// replica, see [`Output::Verify`]. The signer must be the node of `replica`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Signed {
     /// The claimed author of the batch.
@@ -212,7 +215,8 @@ pub enum Event {
     Partitioned(Vec<NodeId>),
     /// This node now needs links to different members, or different members suit as its relays.
     Neighbours,
-    /// A start of a member has begun or ceased to be [at work](super::members::MembershipView::is_at_work).
+    /// An incarnation of a member has become live and able to write, or no longer is. See
+    /// [`is_at_work`](super::members::MembershipView::is_at_work).
     AtWork,
     /// This node founded or joined a cluster, and the cluster's id is durable.
     ClusterKnown(ClusterId),
@@ -249,7 +253,8 @@ pub enum Event {
     ConflictTurned(Arc<Conflict>),
     /// A conflict waited for too long and was escalated.
     ConflictEscalated(Arc<Conflict>),
-    /// This node has written the note that escalates a conflict. No other node emits this event, and no restart.
+    /// This node has written the note that escalates a conflict. No other node emits this event for the note, and this
+    /// node does not emit it again after a restart.
     ConflictOverdue(Arc<Conflict>),
     /// A conflict ended, because a write resolved it or its documents changed.
     ConflictEnded(Arc<Conflict>),

@@ -1,4 +1,5 @@
-//! A trait for signatures. A node signs with its ed25519 key. The simulator uses a cheaper method.
+//! The keys with which a node signs its batches of ops, and verifies those of other nodes. [`Keys`] is a trait because
+//! a real node signs with its ed25519 key, while the simulator uses a cheaper method.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! All limits of the engine, and the reasons for their values. They bound the memory that a node spends on a slow or
-//! hostile peer.
+//! The main limits of the engine, and the reasons for their values. They bound the memory that a node spends on a slow
+//! or hostile peer.
 //!
 //! A replica gets its [`Limits`] with its configuration. A node uses the defaults. The simulator uses small ones, so
 //! that a state of a few kilobytes already reaches them.
@@ -24,8 +24,9 @@ pub const PERSIST_RETRY_MS: u64 = 1_000;
 
 pub use folkmoot_base::session::TOKEN_REPLICAS_MAX;
 
-/// The number of replicas up to which a new member can join. It gets about 60 bytes for each replica at once, and these
-/// must fit into the queue of a link. Existing members go on until all slots are taken.
+/// A new member can join only while the cluster has had at most this many replicas. The newcomer receives about 60
+/// bytes for each replica at once, and these must fit into the queue of a link. Existing members keep working until all
+/// slots are taken.
 pub const JOIN_REPLICAS_MAX: usize = 1 << 20;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -102,10 +103,11 @@ pub struct Limits {
     /// The time for which the document of a departed member stays whole, a silent automatic worker stays drained, and a
     /// partition report is kept, in ms. The default is 30 days, which outlasts a long repair.
     pub departed_ms: u64,
-    /// A new link sends a clock with up to this many rows whole, at about 50 bytes for each row. For a larger clock, it
-    /// first spends one and a half round trips to find the rows that the peer knows.
+    /// A new link sends a clock with up to this many rows in full, at about 50 bytes for each row. For a larger clock,
+    /// it first spends one and a half round trips to find the rows that the peer knows.
     pub whole_clock_rows: usize,
-    /// With this many members and linked nodes, the engine accepts no further link from a stranger.
+    /// Once the engine tracks this many peers (members and other linked nodes), it accepts no further link from an
+    /// unknown node that is not a member.
     pub peers: usize,
     /// The maximum number of replicas in a session token, up to [`TOKEN_REPLICAS_MAX`].
     pub token_replicas: usize,

@@ -1,7 +1,8 @@
 //! The messages between two nodes. Each has a version byte, a kind byte, and a body.
 //!
-//! A link is reliable, and each [`Lane`] is ordered. The sender names replicas by its own slots. Before it uses a slot
-//! on a link for the first time, it sends the replica's id in a [`Message::Announce`].
+//! A link is reliable, and each [`Lane`] is ordered. The sender names replicas by its own *slots*, which are short
+//! numbers that each node assigns for itself. Before it uses a slot on a link for the first time, it sends the
+//! replica's id in a [`Message::Announce`].
 
 use std::collections::BTreeSet;
 
@@ -54,7 +55,8 @@ pub struct Hello {
     pub evidence: Option<DurabilityEvidence>,
 }
 
-/// The readiness of a new node to create a cluster together with the other hosts in its `--join` list.
+/// Whether a new node is ready to bootstrap a cluster together with the other hosts in its `--join` list. Each node
+/// sends this in its [`Hello`], and of the nodes that are ready, the one with the lowest id creates the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Founding {
     /// The node must not create a cluster. It already has one, or may have had one before its store was damaged.
@@ -66,7 +68,8 @@ pub enum Founding {
     Ready,
 }
 
-/// Hashes of a clock and of a state.
+/// The hashes of a node's vector clock and of its data, which it sends in each heartbeat. If two nodes have the same
+/// clock hash but different state hashes, their data has diverged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digests {
     pub clock: u128,
@@ -83,7 +86,8 @@ pub enum Refusal {
         name: String,
         by: NodeId,
     },
-    /// See [`forgetting`](super::members::forgetting).
+    /// The refused node was an ephemeral member that the cluster has removed for good. See
+    /// [`forgetting`](super::members::forgetting).
     Forgotten,
 }
 
@@ -96,7 +100,8 @@ pub enum Message<'a> {
     Refuse(Refusal),
     /// Announces the replica ids for the sender's slots. Decoding does not translate these slots.
     Announce(Vec<(Slot, ReplicaId)>),
-    /// A step of the search for the [base](super::wire::base) of a new link.
+    /// One round of the handshake in which the two sides of a new link find a clock that both know, the
+    /// [base](super::wire::base).
     Base(Round),
     /// The next bytes of a large [`Message::SyncStart`].
     Part { last: bool, body: &'a [u8] },
@@ -150,13 +155,14 @@ pub enum Message<'a> {
     ClockReport(ClockReport),
     /// A voter's view of all members.
     Overview(Overview),
-    /// The members that the sender reaches, while it hears no voter.
+    /// The members that the sender can reach. It reports them while it is cut off from all voters.
     Reach(BTreeSet<NodeId>),
     /// Asks a voter how many nodes have these ops on their disks.
     CountCopies(Clock),
     /// The answer to [`Message::CountCopies`].
     Copies { copies: usize, clock: Clock },
-    /// The sender's freed clock. After a change, it comes before the next [`Message::Ballot`].
+    /// The sender's freed clock, which covers the documents of all consensus registers that the voters have freed.
+    /// After the clock has changed, this message precedes the next [`Message::Ballot`].
     Freed(Freed),
     /// A request for history, or a part of the reply.
     Archive(&'a [u8]),

@@ -1,4 +1,6 @@
-//! Layer 5: the replica. It gets inputs and the time, and returns outputs. See [`Replica`] for the contract.
+//! Layer 5 of the core: the replication engine. Its centre is the replica, a state machine that holds a node's data and
+//! runs gossip, anti-entropy, membership and consensus. It gets inputs and the time, and returns outputs for the caller
+//! to carry out. See [`Replica`] for the contract.
 //!
 //! The engine has layers of its own. Each module imports only those below it in this table.
 //!
@@ -12,12 +14,12 @@
 //! | | [`conflicts`] | open conflicts, votes on them, and the ledger of resolved ones |
 //! | 3, protocols | [`disk`] | commits, flushes, the start from a store, and removal of old data |
 //! | | [`session`] | the tokens with which clients read their own writes on any node |
-//! | | [`past`] | the link to the archive, and when a past time is final |
+//! | | [`past`] | feeds the archive of past ops; finds out when a past time is final |
 //! | | [`consensus`] | decisions by a majority of the voters |
 //! | | [`gossip`] | the batches of other nodes, as they arrive |
 //! | | [`sync`] | catch-up and repair between two nodes |
 //! | | [`write`](mod@write) | local writes |
-//! | | `context`, [`outgoing`] | what these parts may change; this node's ops on their way out |
+//! | | `context`, [`outgoing`] | what these parts may change; signs and sends this node's ops |
 //! | 2 | [`members`] | members, links to them, failure detection, eviction, fencing |
 //! | | [`wire`] | encodes the messages of one link |
 //! | 1 | [`arrivals`], [`vms`], [`schemas`] | ages of ops; the VMs of each worker; schemas and policies in use |

@@ -1,4 +1,5 @@
-//! Collects what the parts of a replica ask for during one step: outputs, incidents and a commit.
+//! Collects what the parts of a replica produce while it handles one input: outputs for the caller, incidents for the
+//! operator, and requests to commit changes to the disk.
 
 mod timer;
 
@@ -8,7 +9,7 @@ use std::collections::VecDeque;
 use self::timer::CommitTimer;
 use super::{Event, Incident, Limits, Now, Output};
 
-/// Counts since the start, for metrics.
+/// Counters of what the replica has done since the process started, for metrics.
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub struct Statistics {
@@ -50,6 +51,8 @@ pub struct Statistics {
     pub conflicts_detected: u64,
 }
 
+/// The buffer into which all parts of a replica put their outputs until the caller drains them. It also holds the
+/// current incidents, the statistics, and the timer for the next commit.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     pub statistics: Statistics,

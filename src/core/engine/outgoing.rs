@@ -5,8 +5,9 @@
 //! transaction is signed and stored like any other, but it is not sent. Instead, the peers fetch the changed cells in a
 //! catch-up. They apply all cells in one step, so nobody sees a part of the transaction.
 //!
-//! A catch-up brings cells, but no ops, so the receiver's history fetches those afterwards. An ephemeral node may be
-//! gone by then. So it keeps its latest batches, and sends them ahead of each catch-up that it serves.
+//! A catch-up transfers cells, but not the ops that wrote them, so the receiver fetches these ops afterwards for its
+//! history. An ephemeral node may be gone by then. So such a node keeps its latest batches, and sends them ahead of
+//! each catch-up that it serves.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OpWriter, OwnSlots
 const RECENT_MAX: usize = 256;
 const RECENT_BYTES_MAX: usize = 64 << 10;
 
-/// Ops that are applied here and not yet signed.
+/// The next outgoing batch of this node: local ops that are already applied here, but not yet signed and sent. Ops that
+/// follow each other closely are collected here, so that they share one signature and one message.
 #[derive(Debug)]
 pub struct Group {
     first: u64,
@@ -42,7 +44,8 @@ pub struct Group {
     recent_bytes: usize,
 }
 
-/// A batch that is in the journal, but not signed yet.
+/// A finished batch of this node's ops. It takes no further ops and is in the journal, but it is signed only when it is
+/// sent.
 #[derive(Debug)]
 struct Sealed {
     first: u64,

@@ -1,11 +1,13 @@
-//! Connects the replica to the [`archive`](crate::history::archive), and finds out when a past time is final.
+//! Feeds committed ops to the [`archive`](crate::history::archive), which answers reads of past states, and finds out
+//! when the state at a past time can no longer change.
 //!
-//! The past can still change while a member has old ops that this node lacks. So each member regularly sends its
-//! *clock report*: its whole clock at one time. A time is *final* when every member has sent a clock report after that
-//! time, and this node has all ops of these clock reports.
+//! The past can still change while a member has old ops that this node lacks. So each member regularly sends a *clock
+//! report*: its whole vector clock, with the current time. A time is *final* when every member has sent a clock report
+//! after that time, and this node has all ops of these clock reports.
 //!
-//! Clock reports travel with heartbeats. On a quiet link, they travel only to and from voters, so a time becomes final
-//! after about a minute. A node that cannot wait asks its neighbours, and the voters then ask all members.
+//! Clock reports travel with heartbeats. On a quiet link (one without regular heartbeats), they travel only to and from
+//! voters, so a time becomes final after about a minute. A node that cannot wait asks its neighbours, and the voters
+//! then ask all members.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +27,8 @@ const ASK_EVERY_MS: u64 = 1_000;
 /// A voter gives up on a request after this time, in ms.
 const REQUEST_MS: u64 = 10_000;
 
+/// Sends and collects clock reports, and tracks for each member the time up to which this node has all its ops. This
+/// tells whether a read of the past is final, or whether late ops could still change the answer.
 #[derive(Debug, Default)]
 pub struct ClockReports {
     /// The last clock report of each member, until the durable clock covers it.
@@ -43,7 +47,9 @@ pub struct ClockReports {
     next_ask_ms: u64,
 }
 
-/// See [`ClockReport`].
+/// What this node's clock reports say about the other members: the time up to which it has heard from all of them, and
+/// the unreachable members that are exceptions. It is cached, because computing it visits all members. See the fields
+/// of the same names in [`ClockReport`].
 #[derive(Debug, Default)]
 struct Summary {
     final_until: HybridTime,
@@ -106,7 +112,8 @@ impl ClockReports {
         self.send(peers, true, electorate, cx);
     }
 
-    /// Call this once for each round of heartbeats. A voter asks the members for those that have no link to them.
+    /// Call this once for each round of heartbeats. A voter collects clock reports from the members on behalf of the
+    /// nodes that have no links to them, and answers these nodes once it has heard from all or their requests time out.
     pub(super) fn answer_requests(&mut self, electorate: Electorate<'_>, cx: &mut LinkContext<'_>) {
         let Some(latest) = self.requests.values().map(|(at, _)| *at).max() else { return };
         self.summarize(electorate, cx);

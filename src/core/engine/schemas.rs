@@ -38,7 +38,8 @@ pub enum Origin {
     Inferred,
 }
 
-/// The documents that must be checked for conflicts again.
+/// The documents that must be checked for conflicts again after a change that affects how conflicts are detected or
+/// resolved, such as a new schema or policy.
 #[derive(Debug)]
 pub(super) enum ToCheck {
     Nothing,
@@ -56,7 +57,8 @@ impl ToCheck {
     }
 }
 
-/// The schemas and policies in use.
+/// The parsed schemas of all collections, and the policies that choose how conflicts are resolved. The replica updates
+/// them whenever their replicated documents change.
 #[derive(Debug)]
 pub struct Schemas {
     declared: BTreeMap<Box<str>, Arc<Schema>>,
@@ -70,7 +72,8 @@ pub struct Schemas {
     with_rules: BTreeSet<Box<str>>,
     /// The collections that have renamed fields.
     with_renames: BTreeSet<Box<str>>,
-    /// The collections with new names or defaults, until watchers have been told about all their documents.
+    /// The collections whose schemas have changed the names or defaults of fields. A collection stays listed until
+    /// watchers have been told about all its documents.
     reshaped: BTreeSet<Box<str>>,
     /// The hash of each declared schema.
     hashes: BTreeMap<Box<str>, u64>,

@@ -1,4 +1,6 @@
-//! Makes and checks [session tokens](folkmoot_base::session), and the tokens that locks and tasks hand over.
+//! Makes and checks [session tokens](folkmoot_base::session). A token names the writes that a client has made or seen,
+//! so that any node can wait for them before it answers (read-your-writes). Locks and tasks pass such a token on to
+//! their next holder, which is called a *handover*.
 
 use std::cmp::Reverse;
 
@@ -41,7 +43,8 @@ fn unstable_in(document: &Document, stable: &Clock) -> Clock {
     seen
 }
 
-/// Makes and checks session tokens. In its methods, `stable` is a recent result of [`MembershipView::stable`].
+/// A view of the replica that makes and checks session tokens, with which a client reads its own writes on any node. In
+/// its methods, `stable` is a recent result of [`MembershipView::stable`]: the ops that every member has on its disk.
 #[derive(Clone, Copy, Debug)]
 pub struct Sessions<'a> {
     pub(super) membership: MembershipView<'a>,
@@ -134,7 +137,8 @@ impl Sessions<'_> {
         token.entries.truncate(limit);
     }
 
-    /// An expired member lacks stable writes too. It must not answer before it has caught up.
+    /// Adds the write that recorded the latest expiry of a member. An expired member also lacks stable writes, which a
+    /// token leaves out. Because it lacks this write too, it does not answer before it has caught up.
     fn add_latest_expiry(&self, token: &mut SessionToken) {
         if let Some((_, dot)) = self.membership.members().latest_expiry() {
             token.add([Entry { key: self.state.replica_table().id(dot.slot()).key(), seq: dot.seq(), is_own: false }]);

@@ -21,9 +21,12 @@ use crate::document::{Address, Edit, Write};
 
 /// The messages in transit on a link, in order.
 type Wire = VecDeque<(LinkId, Vec<u8>)>;
+/// The contents of a simulated store: the value of each key in each tree.
 type Rows = BTreeMap<(Tree, Vec<u8>), Vec<u8>>;
+/// The files of a simulated write-ahead log, by the number at which each file begins.
 pub type LogFiles = BTreeMap<u64, Vec<u8>>;
 
+/// Several replicas in one process, with simulated links, disks and time, for tests.
 pub struct TestCluster {
     limits: Limits,
     pub now: Now,
@@ -49,6 +52,7 @@ pub struct TestCluster {
     creates_cluster: bool,
 }
 
+/// One node of a [`TestCluster`]: its replica, its simulated disk, and the events that it has emitted.
 pub struct Node {
     pub replica: Replica,
     pub disk: Rows,

@@ -1,4 +1,5 @@
-//! Finds the VMs of a worker without a visit of all VMs. Each reservation needs that, and so does each expiry of a member.
+//! An index that finds the VMs of a worker without scanning all VMs. Each reservation of capacity needs this lookup,
+//! and so does each expiry of a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use crate::document::collections::VM_LEASE_ENDED;
 pub(super) const COLLECTION: &str = "vms";
 const FIELDS: [&str; 3] = ["host", "running_on", VM_LEASE_ENDED];
 
-/// The workers on which each VM may run: its host, and all that have not reported its stop.
+/// Maps each VM to the workers on which it may be running, and each worker to these VMs. A VM may be running on its
+/// assigned host, and on every worker that has not yet reported that it stopped the VM.
 #[derive(Debug, Default)]
 pub struct VmIndex {
     by_worker: BTreeMap<Arc<str>, BTreeSet<Arc<str>>>,
@@ -23,7 +25,7 @@ pub struct VmIndex {
     last_hosts: BTreeMap<Arc<str>, Arc<str>>,
 }
 
-/// A VM has a new host.
+/// A change of a VM's host from one worker to another. The index detects it, and the audit records it.
 #[derive(Debug)]
 pub(super) struct Move {
     pub from: Arc<str>,

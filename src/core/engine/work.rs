@@ -1,4 +1,4 @@
-//! Keeps each step of the replica short, because the whole node waits for a step.
+//! Keeps each step of the replica (the handling of one input) short, because the whole node waits while a step runs.
 //!
 //! Work that grows with the state runs in one of two ways. The replica does it in slices, each with a [`Budget`], and
 //! asks for a tick until it is done. Or the replica returns it as [`Deferred`], and the caller does it later.
@@ -11,7 +11,8 @@ use crate::engine::Limits;
 /// To hash this many bytes of a document takes about as long as to visit a small document.
 const BYTES_PER_COST: usize = 512;
 
-/// The work that a step may still do. The unit is the visit of one small document.
+/// The amount of work that a long task may still do in the current step of the replica. When the budget is spent, the
+/// task pauses until the next tick. The unit is the cost of visiting one small document.
 #[derive(Debug)]
 pub(super) struct Budget(usize);
 
@@ -38,7 +39,8 @@ pub(super) fn cost_of(document: &Document) -> usize {
     1 + document.bytes() / BYTES_PER_COST
 }
 
-/// A result that needs more work, but not the replica.
+/// A slow computation that the replica returns instead of running it. It needs no further access to the replica, so the
+/// caller can release the replica's lock before it calls [`Deferred::finish`].
 #[must_use]
 pub struct Deferred<T>(Box<dyn FnOnce() -> T + Send>);
 

@@ -1,5 +1,5 @@
-//! Local writes. The node first plans the ops of a write, based on its own state. Then it gives the ops a timestamp,
-//! applies them, and adds them to the group that is sent next.
+//! Local writes. The node first *plans* a write: it turns the requested edits into CRDT ops, based on its own state.
+//! Then it gives the ops a timestamp, applies them, and adds them to the batch that it sends to its peers next.
 
 mod growth;
 pub(crate) mod inheritance;
@@ -108,7 +108,8 @@ pub struct WriteSnapshot {
     rule_changes: u64,
 }
 
-/// A write that was planned on a [`WriteSnapshot`].
+/// The ops of a write, computed from a [`WriteSnapshot`] without the replica's lock and not applied yet. They can be
+/// applied only if their documents, schemas and policies have not changed since the snapshot.
 #[derive(Debug)]
 pub struct Planned {
     snapshot: WriteSnapshot,
@@ -167,7 +168,8 @@ impl Planned {
     }
 }
 
-/// The documents, schemas and replica state that a plan uses.
+/// Everything that is needed to turn writes into ops: the target documents, their schemas, and some state of the
+/// replica. It is borrowed from the live state or from a [`WriteSnapshot`], so both are planned by the same code.
 struct Basis<'a> {
     /// The stored document and the schema of the write with this index.
     target: &'a dyn Fn(usize) -> (Option<&'a Document>, &'a Schema),
@@ -235,7 +237,8 @@ impl Basis<'_> {
     }
 }
 
-/// The disks for which a writer waits.
+/// The durability that a writer waits for: none, this node's disk, or also the disks of other members. It decides how
+/// soon the write is committed, and whether peers acknowledge it at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Awaited {
     /// The writer does not wait. In a burst of such writes, the commit starts only when their group is sent.
@@ -251,7 +254,7 @@ pub enum Awaited {
 pub(super) struct LocalWrites {
     /// Write snapshots share it.
     tips: Arc<Tips>,
-    /// See [`growth`].
+    /// Local writes must not grow the state beyond this size, see [`growth`].
     state_bytes_max: usize,
 }
 

@@ -29,7 +29,8 @@ const PACKED_ENTRIES_MAX: usize = 128;
 /// Entries that are larger together get a row each, because a row stays on the disk until all its entries have gone.
 const PACKED_BYTES_MAX: usize = 256 << 10;
 
-/// A value that was written concurrently with other values.
+/// An entry of the ledger: a value that was written concurrently with other values of the same field, with the winner
+/// among them and the rule that chose it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// `collection/id`.
@@ -93,7 +94,7 @@ impl Entry {
     }
 }
 
-/// Rows to store, and keys to remove.
+/// The changes of the ledger that the caller must write to the store: rows to put, and keys to remove.
 #[derive(Debug, Default)]
 pub struct Rows {
     /// The keys and values to store.
@@ -130,7 +131,7 @@ impl Ledger {
         self.entries.is_empty()
     }
 
-    /// The size of the kept entries.
+    /// The total size of the values in the kept entries.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -25,6 +25,7 @@ pub enum Undecided {
     Failed(String),
 }
 
+/// A filter, compiled into a tree that can be evaluated for a document.
 #[derive(Debug)]
 pub(super) enum Condition {
     And(Box<[Condition; 2]>),

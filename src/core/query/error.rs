@@ -1,4 +1,4 @@
-//! An error in a filter or in a list of fields, with its place.
+//! The error for a mistake in a filter or in a list of fields. Its message points at the place in the text.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ const LISTED_MAX: usize = 40;
 /// A message shows at most this many characters on each side of the error.
 const CONTEXT_CHARS: usize = 50;
 
-/// The text of a query is wrong. Nothing was read.
+/// A mistake in the text of a query, such as a syntax error or an unknown field. No document was read.
 ///
 /// The first line of the message has the cause. The next two lines show the text, and a caret under the error.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! Parses a filter, and replaces its field names with paths.
+//! Parses the filter of a search, which is an expression in CEL (the Common Expression Language). Each field name in it
+//! is replaced with a [`Path`] that reads the value from a document.
 
 use std::collections::BTreeSet;
 
@@ -144,7 +145,8 @@ fn syntax_error(text: &str, error: &ExpressionError) -> QueryError {
     QueryError::at(text, offset, cause)
 }
 
-/// Walks a syntax tree, and replaces each path with a variable.
+/// Walks the syntax tree of a filter, and replaces each reference to a field, such as `labels.env`, with a numbered
+/// variable. It collects the path that each variable stands for.
 struct Names<'t> {
     text: &'t str,
     source: SourceInfo,

@@ -1,4 +1,4 @@
-//! Advice for mistakes that come from the habits of SQL, Python and the shell.
+//! The advice in error messages about filters, for mistakes that come from the habits of SQL, Python and the shell.
 
 /// The functions that most filters need.
 const FUNCTIONS: &str =

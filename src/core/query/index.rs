@@ -1,4 +1,5 @@
-//! An index maps the keys of one path to documents. The caller gives each document a small number.
+//! An in-memory secondary index. It maps the value of one field, or of a member inside it, to the documents that have
+//! this value. Values are encoded as sortable [`Key`]s, and the caller gives each document a small number.
 //!
 //! The documents with the same key share a *bucket*, in no order. The index stores each document's place in its bucket.
 //! So a write costs one lookup among the distinct keys, however many documents there are.
@@ -19,7 +20,7 @@ const SHORTCUTS: usize = 8_192;
 /// The memory for a key in `by_key` and in its bucket, apart from the bytes of the key.
 const KEY_OVERHEAD_BYTES: usize = 56;
 
-/// Finds documents by the value at one path.
+/// A secondary index, which finds documents by the value of one field, or of a member inside it.
 #[derive(Debug, Default)]
 pub struct Index {
     by_key: BTreeMap<Key, u32>,
@@ -33,7 +34,8 @@ pub struct Index {
     key_bytes: usize,
 }
 
-/// The buckets by their numbers. One list for all would stop the node each time it doubles.
+/// The buckets of an index by their numbers, where a bucket lists the documents with one key. They are stored in
+/// segments of a fixed size, because a single vector would stall the node each time it doubles.
 #[derive(Debug, Default)]
 struct Buckets(Vec<Vec<Bucket>>);
 

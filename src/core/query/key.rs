@@ -144,8 +144,8 @@ impl PartialOrd for Key {
     }
 }
 
-/// A set of keys. The ranges are sorted, and do not overlap. They may include keys of values that do not match, so the
-/// caller tests each document.
+/// The ranges of index keys in which a search must look for the documents that match its filter. The ranges are sorted,
+/// and do not overlap. They may include keys of values that do not match, so the caller tests each document.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ranges(Vec<Range<Key>>);
 

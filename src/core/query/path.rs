@@ -1,4 +1,4 @@
-//! Names of values in a document: the id, a field, or a member of a field.
+//! How a query names a value in a document: the id, a field, or a member of a field such as `labels.env`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,7 +10,7 @@ use super::{Filter, QueryError, hints};
 /// The maximum number of names in a list of columns.
 const COLUMNS_MAX: usize = 32;
 
-/// One document as readers see it.
+/// Gives a query access to one document: its id, and the values of its fields as clients read them.
 pub trait Fields {
     /// The collection decides which [`shorthands`] apply. Empty if it is unknown.
     fn collection(&self) -> &str {
@@ -121,7 +121,8 @@ impl Mention {
     }
 }
 
-/// An item of a list such as `host,-memory_mb`.
+/// One item of a query's list of fields to select or to sort by, such as `host,-memory_mb`. A minus asks for descending
+/// order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
     /// The name as the user wrote it, without the minus.

@@ -15,10 +15,11 @@ use crate::document::{CellRef, Document, DocumentView, FieldValue, Schema};
 /// A string of up to this many bytes is as fast to read as a number.
 const SHORT_MAX: usize = 64;
 
-/// Returns a document with its conflicts resolved. The first argument is its name.
+/// A callback that returns a document with its conflicts resolved. The first argument is the document's name.
 pub type Resolve<'a> = &'a dyn Fn(&str, &Document) -> Option<DocumentView>;
 
-/// Everything that is needed to read the documents of one collection.
+/// What a [`Reader`] needs to decode the stored documents of one collection: the schema, the ids of the replicas, and a
+/// way to resolve conflicts.
 #[derive(Clone, Copy)]
 pub struct Source<'a> {
     /// The schema of the collection.
@@ -29,7 +30,8 @@ pub struct Source<'a> {
     pub resolve: Resolve<'a>,
 }
 
-/// A document that exists. It is resolved only if a contested field is read.
+/// Reads single fields of one stored document for a query, and decodes each only on demand. The document must exist.
+/// Resolving its conflicts is expensive, so that happens only if a contested field is read.
 pub struct Reader<'a> {
     source: Source<'a>,
     name: &'a str,

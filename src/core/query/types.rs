@@ -7,7 +7,8 @@ use serde_json::Value as Json;
 use super::condition::{Condition, type_of};
 use super::{Fields, Path};
 
-/// Checks the types in a filter against documents. It keeps each comparison until a document has the right type for it.
+/// Finds the comparisons in a filter that can never be true, because the field has another type than the literal. It
+/// looks at a sample of documents, and suspects each comparison until a document has the right type for it.
 #[derive(Debug, Default)]
 pub struct TypeCheck<'f>(Vec<Comparison<'f>>);
 

@@ -6,7 +6,8 @@ use super::rules::AlertSeverity::{self, Critical, Info, Warning};
 /// An event has no duration. Its alert fires for this long, so that a person sees it.
 const EVENT_KEEP_MS: u64 = 15 * 60_000;
 
-/// The definition of an alert that every node has.
+/// The definition of a built-in alert, which every node has without any configuration: its name, its texts, and the
+/// default settings that a user can override.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct BuiltIn {
     /// The name of the alert. Other programs depend on it, so never change it.
@@ -22,7 +23,8 @@ pub struct BuiltIn {
     pub(super) for_ms: u64,
     pub(super) keep_ms: u64,
     pub(super) above: Option<f64>,
-    /// True if the condition may be in only one sample. Such an alert cannot wait.
+    /// True if the alert reports an event, whose condition may be in only one sample. Such an alert must fire at once,
+    /// so it cannot have a `for`.
     pub(super) is_event: bool,
 }
 

@@ -1,5 +1,6 @@
-//! Turns conditions into alerts. An alert is *pending* while its condition has held for less than the rule's `for`.
-//! Then it is *firing*. It is *resolved* when the condition has been gone for the rule's `keep`.
+//! Decides when alerts fire and resolve, from the problems (*conditions*) that each sample of the node finds. As in
+//! Prometheus, an alert is *pending* while its condition has held for less than the rule's `for`. Then it is *firing*.
+//! It is *resolved* when the condition has been gone for the rule's `keep`.
 //!
 //! All durations use the monotonic clock, so a jump of the wall clock neither fires nor resolves an alert.
 
@@ -14,14 +15,16 @@ use super::health::Area;
 use super::rules::{AlertSeverity, Check, MetricRule, Rule, Rules};
 use super::window::{Reading, Window};
 
-/// The maximum number of alerts of one kind. A node links to about 32 members. One more alert counts the others.
+/// The maximum number of alerts of one kind, which leaves room for the about 32 members that a node links to. One
+/// further alert says how many were left out.
 pub const SUBJECTS_MAX: usize = 64;
 /// The subject of the alert that stands for the conditions beyond [`SUBJECTS_MAX`].
 const MORE: &str = "(more)";
 /// The number of resolved alerts that a node remembers.
 pub const RESOLVED_MAX: usize = 100;
 
-/// Something that is true at the time of a sample.
+/// A problem that a node observes in one sample, such as an unreachable voter. The [`Evaluator`] turns a condition into
+/// an [`Alert`], which fires if the condition lasts long enough.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Condition {
     /// The name of the rule.
@@ -45,7 +48,8 @@ impl Condition {
     }
 }
 
-/// A condition that a node tracks over time.
+/// A problem that a node reports to its operator: a [`Condition`] that is tracked over many samples, and is pending,
+/// firing or resolved.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Alert {
     /// The condition in the last sample that had it.
@@ -56,12 +60,13 @@ pub struct Alert {
     pub severity: AlertSeverity,
     /// The part of the health score that the alert lowers.
     pub area: Area,
-    /// The wall-clock times in ms of the first sample with the condition, and of the resolution.
+    /// The time of the first sample with the condition, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// When the alert stopped firing, in milliseconds since the Unix epoch.
     pub resolved_ms: Option<u64>,
 }
 
+/// A pending or firing alert, with the times that decide when it fires or resolves.
 #[derive(Debug)]
 struct Active {
     alert: Alert,
@@ -76,11 +81,11 @@ struct Active {
 #[derive(Debug, Default)]
 pub struct Evaluator {
     rules: Rules,
-    /// By kind, and then by subject.
+    /// The pending and firing alerts, by kind and then by subject.
     active: BTreeMap<String, BTreeMap<String, Active>>,
-    /// The newest first.
+    /// The latest resolved alerts, the newest first.
     resolved: VecDeque<Alert>,
-    /// By kind, and then by subject.
+    /// The recent samples of each rule over a metric, by kind and then by subject.
     windows: BTreeMap<String, BTreeMap<String, Window>>,
     /// The latest conditions of each inspection, with their monotonic time in ms.
     findings: BTreeMap<&'static str, (u64, Vec<Condition>)>,
@@ -243,7 +248,7 @@ impl Evaluator {
     }
 }
 
-/// `None` if the rule is off, or if the condition is within its threshold.
+/// The rule that applies to a condition. `None` if the rule is off, or if the condition is within its threshold.
 fn rule_of<'r>(rules: &'r Rules, condition: &Condition) -> Option<&'r Rule> {
     let rule = rules.get(&condition.kind).filter(|rule| rule.enabled)?;
     rule.above.zip(condition.value).is_none_or(|(above, value)| value > above).then_some(rule)

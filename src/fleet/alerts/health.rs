@@ -1,4 +1,5 @@
-//! The health score. It is the sum of ten parts, and each part loses points only because of firing alerts.
+//! Computes a node's health score, from 0 to 100. The score is the sum of ten areas, such as quorum and storage, and an
+//! area loses points only while one of its alerts fires.
 
 use folkmoot_core::crdt::named::named;
 
@@ -56,7 +57,8 @@ pub struct Part {
     pub causes: Vec<String>,
 }
 
-/// The worst firing alert of an area decides: a warning costs half of the points, and a critical alert costs all.
+/// Rates each area. The worst firing alert of an area decides: a warning costs half of the points, and a critical alert
+/// costs all.
 pub fn parts(alerts: &[Alert]) -> Vec<Part> {
     let part = |area: Area| {
         let costs =

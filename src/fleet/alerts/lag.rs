@@ -1,5 +1,6 @@
-//! Measures for how long a member has lacked writes. A number of writes would say little: a busy member always lacks
-//! some, and a stuck member of an idle cluster may lack only one.
+//! Measures the replication lag of each member as a time: for how long it has lacked writes that this node has. A count
+//! of missing writes would say little, because a busy member always lacks some, and a stuck member of an idle cluster
+//! may lack only one.
 
 use std::collections::VecDeque;
 
@@ -11,7 +12,9 @@ const MARK_EVERY_MS: u64 = 900;
 /// percent too low, but never too high.
 const MARKS_MAX: usize = 64;
 
-/// Earlier clocks of this node that some member does not cover yet, each with its time in ms. The oldest comes first.
+/// Timed snapshots (*marks*) of this node's vector clock, from which the replication lag is computed. The lag of a
+/// member is the age of the oldest mark that its clock does not cover. A mark stays until all members cover it. Times
+/// are in ms, and the oldest mark comes first.
 #[derive(Debug, Default)]
 pub(super) struct Marks(VecDeque<(u64, Clock)>);
 

@@ -1,6 +1,7 @@
-//! Finds documents whose conflicts come back again and again.
+//! Finds documents whose conflicts come back again and again, for the alert `conflict_recurring`.
 //!
-//! The conflicts of one period count once. So a healed partition, a restart or a short burst of writes raises no alert.
+//! Time is divided into periods of ten seconds, and all conflicts of a document within one period count once. So a
+//! healed partition, a restart or a short burst of writes raises no alert.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,19 +15,20 @@ use folkmoot_core::engine::Now;
 use super::evaluator::Condition;
 
 const PERIOD_MS: u64 = 10_000;
-/// The periods of ten minutes.
+/// The number of periods that are remembered. Together they last ten minutes.
 const PERIODS: u64 = 60;
 /// Above this number, the half of the documents with the fewest conflicts is forgotten.
 const DOCUMENTS_MAX: usize = 4_096;
 /// The nodes write collections with these properties themselves, and expect concurrent values there.
 const OWN: [Property; 4] = [Property::System, Property::Internal, Property::PerNode, Property::SelfReconciled];
 
-/// The documents that had conflicts in the last ten minutes.
+/// Counts how often each document had conflicts in the last ten minutes, for the alert `conflict_recurring`.
 #[derive(Debug, Default)]
 pub struct Recurrences {
     by_document: BTreeMap<String, Periods>,
 }
 
+/// The recent periods in which one document had a conflict, as a sliding bitmap.
 #[derive(Clone, Copy, Debug, Default)]
 struct Periods {
     /// The number of the latest period with a conflict.

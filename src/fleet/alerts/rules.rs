@@ -1,4 +1,5 @@
-//! The rules of a node: the built-in alerts with the user's changes, and the user's own rules over metrics.
+//! Parses and validates the alert rules of a node: the user's changes to the built-in alerts, and the user's own alerts
+//! on metrics.
 
 use std::collections::BTreeMap;
 
@@ -110,12 +111,13 @@ pub struct MetricRule {
     pub check: Check,
 }
 
-/// The test that is applied to the samples.
+/// The test by which an alert rule judges the recent samples of a metric: against a fixed threshold, or against the
+/// metric's own mean.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Check {
     /// The mean of the window is above a threshold.
     Above(f64),
-    /// The condition holds below this value.
+    /// The mean of the window is below a threshold.
     Below(f64),
     /// The latest sample is more than `sigmas` standard deviations away from the mean of the window. It must also
     /// differ from the mean by more than `min_change`, or by default a tenth of the mean.
@@ -127,7 +129,7 @@ pub enum Check {
     },
 }
 
-/// The rules by the kind of their alert. The default has the built-in alerts.
+/// All alert rules of a node, by the name (*kind*) of their alert. The default has only the built-in alerts.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rules {
     by_kind: BTreeMap<String, Rule>,

@@ -1,4 +1,5 @@
-//! Finds the conditions of the built-in alerts in a replica. A sample reads no document.
+//! Inspects the replica for the problems that the built-in alerts report, such as a lost quorum, replication lag or
+//! clock skew. One inspection is a *sample*, and it reads no document.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,8 @@ const REPLACE: &str =
     "If the host is lost for good, add a new host with the same name and the join string that `folkmoot invite` prints";
 const RECOVER: &str = "If a majority of the voters is lost for good, read `folkmoot members recover --help`";
 
-/// The facts that the replica does not know.
+/// What the [`Sampler`] needs to know about a node but cannot read from the replica: the state of its disk, its
+/// checkpoints and its cluster key.
 #[derive(Clone, Debug, Default)]
 pub struct HostFacts {
     /// The reason why the disk takes no writes.
@@ -44,7 +46,8 @@ pub struct CheckpointAge {
     pub every_ms: u64,
 }
 
-/// The result of one look at a node.
+/// The result of one inspection of a node by the [`Sampler`]: the problems that it has now, and the worst replication
+/// lag and clock skew among its peers.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
     /// What is wrong at this moment.
@@ -55,7 +58,8 @@ pub struct Sample {
     pub clock_ahead_ms: u64,
 }
 
-/// Finds the conditions of the built-in alerts.
+/// Inspects a replica about once a second, and returns the problems ([`Condition`]s) that the built-in alerts report.
+/// It remembers enough between two samples to measure replication lag, and to tell new incidents from old ones.
 #[derive(Debug, Default)]
 pub struct Sampler {
     marks: Marks,
@@ -136,7 +140,8 @@ impl Sampler {
         for (node, peer) in members {
             let lag_ms = self.marks.lag_ms(&peer.durable, peer.durable_at_ms(now));
             sample.lag_ms = sample.lag_ms.max(lag_ms);
-            // A member that has just come is not slow. On a quiet link, its report from the catch-up stays for long.
+            // A member that has just connected does not count as slow. On a quiet link, which has only occasional
+            // probes, the clock that the member reported during its catch-up stays unchanged for a long time.
             let lag_ms = lag_ms.min(peer.durable_at_ms(now).saturating_sub(self.connected_ms[node].0));
             if lag_ms >= 1_000 {
                 let (host, seconds) = (name_of(replica, node), lag_ms / 1_000);
@@ -210,7 +215,8 @@ fn lost_voters(replica: &Replica, facts: &HostFacts) -> impl Iterator<Item = Con
     })
 }
 
-/// A member that is down shows no values, and `partition` names it.
+/// One condition for each member that runs an outdated version. A member that is down is left out, because it shows no
+/// values to anybody, and the alert `partition` names it.
 fn outdated_members(replica: &Replica) -> impl Iterator<Item = Condition> {
     let is_open = replica.members().is_gate_open(FEATURE_LEVEL);
     let runs = move |node: &NodeId| is_open && replica.membership().liveness(node) != Liveness::Down;

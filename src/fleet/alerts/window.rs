@@ -1,4 +1,4 @@
-//! The recent samples of one metric, and the check of a rule over them.
+//! Keeps a sliding window of the samples of one metric, and tests them against an alert rule.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -11,7 +11,8 @@ use super::rules::{BASELINE_SAMPLES_MIN, Check, MetricRule};
 /// would be a deviation, because its σ is 0.
 const MIN_CHANGE_SHARE: f64 = 0.1;
 
-/// The result of a rule's latest sample.
+/// What an alert rule over a metric concluded from the latest sample: the value is normal, it breaks the rule, or there
+/// is not enough data.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Reading {
     /// The rule has too few samples. It cannot fire yet.
@@ -21,10 +22,11 @@ pub enum Reading {
     NoData,
     /// The condition does not hold at this value.
     Normal(f64),
-    /// The text compares the value with the limit.
+    /// This value breaks the rule. The text compares the value with the limit.
     Broken(f64, String),
 }
 
+/// The sliding window of samples that one alert rule keeps for one subject, and its latest result.
 #[derive(Debug, Default)]
 pub(super) struct Window {
     /// Pairs of the monotonic time in ms and the value, the oldest first.

@@ -1,4 +1,5 @@
-//! The copies of replicated entries. Each copy is a document, so it spreads and survives a restart like other data.
+//! Replicates cache entries to other nodes. A replicated entry is stored as a document, called its *copy*, so it
+//! spreads and survives a restart like other data.
 //!
 //! The field `entry` holds the whole entry. So a merge never combines the value of one writer with the digest of
 //! another. The field `ttl_ms` repeats the time to live, so that the cleanup does not have to decode the values.
@@ -18,14 +19,14 @@ use super::{COLLECTION, COPIES_BYTES_MAX, COPIES_MAX, TAGS_MAX, TTL_MAX};
 const ENTRY: &str = "entry";
 const TTL: &str = "ttl_ms";
 
-/// The content of the field `entry`.
+/// A replicated cache entry in its stored form: the JSON in the field `entry` of its document.
 #[derive(Serialize, Deserialize)]
 struct Written {
     key: String,
     /// The value, as the text of its JSON.
     json: String,
     tags: Vec<String>,
-    /// In hex, because some JSON parsers round large numbers.
+    /// The digest of the entry's invalidations. It is in hex, because some JSON parsers round large numbers.
     digest: String,
     ttl_ms: u64,
     /// Differs in each write. A write of an unchanged value would make no op, and the copy would keep its old age.
@@ -108,6 +109,7 @@ pub(super) fn count(replica: &Replica) -> usize {
     documents(replica).count()
 }
 
+/// The name, age and size of a replicated entry, from which the cleanup chooses the copies to delete.
 pub(super) struct Listed<'a> {
     pub name: &'a str,
     pub age_ms: u64,

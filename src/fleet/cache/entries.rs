@@ -10,6 +10,7 @@ use super::request::{CacheLimits, Hit, Key};
 /// The approximate size of an entry without its texts: its fields, and its overhead in the map and the list.
 const ENTRY_BYTES: usize = 256;
 
+/// A cached value, with what is needed to tell whether it has expired or was invalidated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub json: Arc<str>,
@@ -49,6 +50,7 @@ impl Entry {
     }
 }
 
+/// The LRU list of a node's cache entries, which also tracks their total size.
 #[derive(Debug)]
 pub(super) struct Entries {
     /// The hasher has no random seed. Iteration and eviction follow the order of use, and never depend on the hashes.

@@ -1,4 +1,5 @@
-//! The leases of the callers that compute a missing value, and the callers that wait for them.
+//! Tracks the cache misses that are being computed. The caller that computes a missing value (*fills* it) holds a lease
+//! on its key, and other callers wait for the result.
 //!
 //! A lease solves two problems: concurrent misses compute a value once, and a value that was computed before an
 //! invalidation is not stored (Nishtala et al., "Scaling Memcache at Facebook", 2013, section 3.2.1).
@@ -11,6 +12,7 @@ use folkmoot_core::clock::Clock;
 use super::FILLS_MAX;
 use super::request::{FillLease, Key};
 
+/// A running computation of a missing value: its lease, and the callers that wait for it.
 #[derive(Debug)]
 pub(super) struct Fill {
     pub lease: FillLease,

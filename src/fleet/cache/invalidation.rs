@@ -1,7 +1,8 @@
-//! An invalidation is a write of a small document. So it reaches every node, even after a partition or a restart.
+//! Invalidates cache entries on all nodes. An invalidation is a write of a small document, so it reaches every node,
+//! even after a partition or a restart.
 //!
 //! An entry depends on a few of these documents: those of its key, its tool and its tags, and the one for all entries.
-//! It stores a digest of their dots, and is valid until this digest changes.
+//! The entry stores a digest of their dots (the ids of their latest writes), and is valid until this digest changes.
 //!
 //! Names are hashed into a fixed number of buckets. So the documents need no cleanup, and no entry can become valid
 //! again. The price is that an invalidation also removes the unrelated entries of its bucket.

@@ -1,4 +1,5 @@
-//! The state of the cache of one node. Each method is one step under the locks of the replica and of the cache.
+//! The in-memory state of one node's cache, and the lookups and stores that change it. Each method runs as one atomic
+//! step, while the caller holds the locks of the replica and of the cache.
 
 use std::sync::Mutex;
 
@@ -10,7 +11,8 @@ use super::fills::Fills;
 use super::request::{CacheError, CacheLimits, EntryOptions, FillLease, Hit, Key, Stored};
 use super::{UNCHECKED_BYTES_MAX, UNCHECKED_COPIES_MAX, VALUE_BYTES_MAX, copies, invalidation};
 
-/// The cache of one process. All handles of a node share it.
+/// The entries, leases and counters of a node's cache, behind a mutex. All [`Cache`](super::Cache) handles of the node
+/// share this state.
 #[derive(Debug, Default)]
 pub struct CacheMemory(pub(super) Mutex<Memory>);
 
@@ -26,7 +28,7 @@ pub(super) struct Memory {
     pub limits: CacheLimits,
     pub entries: Entries,
     pub fills: Fills,
-    /// Only the counters are up to date.
+    /// The statistics. Only their counters are kept up to date here, and `statistics` adds the sizes.
     pub counted: CacheStatistics,
     /// The copies that this node has written since its last cleanup, and their size.
     pub unchecked: (usize, usize),

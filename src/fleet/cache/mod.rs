@@ -1,4 +1,5 @@
-//! A cache for the results of tools. Each node keeps its entries in memory, and evicts the least recently used one.
+//! A cache for the results of tool calls, such as those of AI agents. Each node keeps its entries in memory, and evicts
+//! the least recently used one.
 //!
 //! Two kinds of documents connect the caches of the nodes:
 //!

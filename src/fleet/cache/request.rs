@@ -28,7 +28,8 @@ impl Default for CacheLimits {
     }
 }
 
-/// The name of an entry: a tool, and a text that stands for the arguments of the call.
+/// The key of a cache entry: the name of the tool whose result is cached, and a text that stands for the arguments of
+/// the call.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
     tool: Arc<str>,
@@ -93,7 +94,8 @@ impl EntryOptions {
     }
 }
 
-/// The right to compute a missing value while other callers wait. It is valid only at the node that granted it.
+/// The lease that a caller gets after a cache miss. Its holder computes the missing value while other callers wait. It
+/// is valid only at the node that granted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FillLease(pub(super) u128);
 

@@ -1,4 +1,5 @@
-//! The operations of the cache. None of them needs a quorum.
+//! The operations that callers use on the cache of tool results: look up, compute, store and invalidate. None of them
+//! needs a quorum.
 
 use std::future::{Future, poll_fn};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use super::request::{CacheError, EntryOptions, FillLease, Hit, Key, Lookup, Stor
 use super::{COPY_BYTES_MAX, Invalidation, LEASE_MAX, copies};
 use crate::host::{Host, by, locked};
 
-/// The cache of a node.
+/// A handle to a node's cache of tool results, with which callers look up, store and invalidate values.
 #[derive(Clone, Debug)]
 pub struct Cache<H> {
     /// The real or simulated node that runs the operations.
@@ -301,7 +302,8 @@ impl<H: Host> Cache<H> {
     }
 }
 
-/// Runs its function even if the future that holds it is cancelled, or panics.
+/// A guard that runs its function when it is dropped. So a cleanup happens even if the future that holds the guard is
+/// cancelled, or panics.
 struct OnDrop<F: FnMut()>(F);
 
 impl<F: FnMut()> Drop for OnDrop<F> {

@@ -1,5 +1,9 @@
-//! An account tracks a replica's own right and placements on one worker. Only this replica changes the account, and a
-//! replica ends with its process. So an account is not stored on the disk, and starts empty.
+//! One replica's local bookkeeping of the capacity of one worker. An *account* has the replica's *right*, which is the
+//! share of the capacity that a quorum has granted to it, and its *placements*, which are the reservations that it has
+//! made within that share.
+//!
+//! Only this replica changes the account, and a replica ends with its process. So an account is not stored on the disk,
+//! and starts empty.
 //!
 //! The account never claims more than the quorum granted. The right grows only after the quorum has granted the
 //! increase. But the right shrinks before the quorum is asked to reduce it.
@@ -13,7 +17,8 @@ use super::{
     Amounts, Capacity, CapacityError, Escrow, Freed, PLACED, PLACED_MAX, Placement, check_amounts, check_thing,
 };
 
-/// One replica's right to the capacity of a worker, and its use of that right.
+/// One replica's local record of its share (*right*) of a worker's capacity, and of the reservations (*placements*)
+/// that it has made within that share. It tells whether a new reservation fits without asking the quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     pub(super) replica: String,

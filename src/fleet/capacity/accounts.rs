@@ -1,4 +1,5 @@
-//! The rights of this process. The process starts without rights, because each process is a new replica.
+//! The shares of worker capacity (*rights*) that this process holds, in one account for each worker. The process starts
+//! without rights, because a right belongs to a replica, and each process is a new replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -13,7 +14,8 @@ const ACCOUNTS_MAX: usize = 4_096;
 /// The maximum number of entries in `Accounts::suspected`, for all workers together.
 const SUSPECTED_MAX: usize = 1_024;
 
-/// The accounts of this process, one for each worker. `T` is the time type of the host's clock.
+/// This process's bookkeeping of worker capacity: one [`Account`] for each worker on which it reserves capacity, and
+/// the reservations that are in progress or may be unused. `T` is the time type of the host's clock.
 #[derive(Debug)]
 pub struct Accounts<T> {
     all: Mutex<BTreeMap<String, Arc<WorkerAccount<T>>>>,
@@ -24,7 +26,8 @@ pub struct Accounts<T> {
     suspected: Mutex<BTreeSet<(String, String)>>,
 }
 
-/// A guard that keeps the reservation of a thing, even if the reservation looks unused.
+/// A guard that a workflow holds while it starts a thing, such as a VM, on a worker. Until the guard is dropped, the
+/// cleanup keeps the thing's reservation, even though the reservation looks unused.
 #[derive(Debug)]
 pub struct Moving<'a>(&'a Mutex<Vec<String>>, String);
 
@@ -43,7 +46,8 @@ impl<T> Default for Accounts<T> {
     }
 }
 
-/// A right on one worker.
+/// This process's [`Account`] on one worker, with the locks and the timer that its workflows share to use, increase and
+/// give back their share of that worker's capacity.
 #[derive(Debug)]
 pub(super) struct WorkerAccount<T> {
     /// Take this lock before you check a placement or a release. Keep it until the change is written. Never hold the
@@ -53,7 +57,8 @@ pub(super) struct WorkerAccount<T> {
     pub asking: Turns,
     /// The time at which the right became more than twice the amount in use.
     pub idle_since: Mutex<Option<T>>,
-    /// The value of the field `recalls` that needs no answer from this process.
+    /// The last value of the field `recalls` that this process has dealt with. Any other value means that another
+    /// replica asks for the unused rights.
     pub recalls: Mutex<u64>,
 }
 
@@ -107,7 +112,8 @@ impl<T> Accounts<T> {
         locked(&self.all).get(worker).cloned()
     }
 
-    /// Returns `None` if there are too many accounts.
+    /// The account on a worker, which starts as `fresh` if there is none yet. Returns `None` if there are too many
+    /// accounts.
     pub(super) fn of(&self, worker: &str, fresh: Account) -> Option<Arc<WorkerAccount<T>>> {
         let mut all = locked(&self.all);
         if let Some(held) = all.get(worker) {
@@ -126,7 +132,8 @@ impl<T> Accounts<T> {
         Some(held)
     }
 
-    /// True if work waits that no change of a document announces: a suspected reservation, or a right to give back.
+    /// True if the periodic work must run even though no document has changed: a reservation may be unused, or a right
+    /// is idle and should be given back.
     pub fn has_work(&self) -> bool {
         let all: Vec<Arc<WorkerAccount<T>>> = locked(&self.all).values().cloned().collect();
         let has_suspicions = !locked(&self.suspected).is_empty();

@@ -1,4 +1,4 @@
-//! Amounts of resources.
+//! Validates the amounts of resources in a limit or a reservation, such as `memory_mb=512`.
 
 pub use folkmoot_base::capacity::Amounts;
 

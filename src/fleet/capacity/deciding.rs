@@ -1,4 +1,5 @@
-//! Asks the quorum to increase a right, to reduce it, or to take it back from a dead replica.
+//! The changes of a worker's capacity that need a quorum. They increase or reduce this replica's *right*, which is the
+//! share of the capacity that it may reserve on its own, or take back the right of a dead replica.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! The part of a worker's capacity that a quorum decides. It consists of the limits, the rights, and the placements of
-//! dead replicas. A *right* is the amount that one replica may place.
+//! The part of a worker's capacity that a quorum decides. It consists of the limits, the rights, and the settled
+//! placements. A *right* is the share of the limits that one replica may reserve without a quorum. A *placement* is
+//! such a reservation, and it is *settled* once a quorum has recorded it after the death of its replica.
 //!
 //! A method that makes a change returns a new value. The caller sends the new value to the quorum as a compare-and-set.
 //! In every value, rights and settled placements together are within the limits.
@@ -26,7 +27,8 @@ pub struct Escrow {
     pub settled: BTreeMap<String, BTreeMap<String, Placement>>,
 }
 
-/// The amounts that a replica may place.
+/// A replica's share of a worker's capacity, granted by a quorum. The replica may reserve up to these amounts without
+/// asking anybody.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Right {
@@ -37,7 +39,7 @@ pub struct Right {
     pub amounts: Amounts,
 }
 
-/// A thing that was placed.
+/// A reservation of capacity on a worker for one thing, such as a VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Placement {

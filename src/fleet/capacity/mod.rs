@@ -189,7 +189,7 @@ fn mb(amount: u64) -> Amounts {
     [("memory_mb", amount)].into_iter().collect()
 }
 
-/// A thing is anything with a name: `vms/7`, `tasks/build`.
+/// Validates the name of a *thing*, which is whatever reserves capacity: `vms/7`, `tasks/build`.
 pub fn check_thing(thing: &str) -> Result<(), CapacityError> {
     Ok(check_name("a thing", thing)?)
 }

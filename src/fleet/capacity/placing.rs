@@ -1,4 +1,6 @@
-//! Places things on workers within the rights that this node holds. Only a change of the rights needs a quorum.
+//! Reserves and releases capacity on workers. To *place* a thing, such as a VM, is to reserve capacity for it. A node
+//! does so within its *right*, the share of the worker's capacity that a quorum has granted to it, so only a change of
+//! the rights needs a quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +34,8 @@ const IDLE: Duration = Duration::from_secs(60);
 const RECALL_WAIT: Duration = Duration::from_secs(3);
 const RECALL_LOOK: Duration = Duration::from_millis(100);
 
-/// The capacity of the cluster's workers.
+/// A handle to the capacity of the cluster's workers. It sets their limits, and reserves and releases resources for
+/// things such as VMs.
 #[derive(Clone, Debug)]
 pub struct Capacities<H> {
     /// The real or simulated node that runs the operations.

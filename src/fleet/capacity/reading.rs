@@ -1,4 +1,6 @@
-//! Computes a worker's capacity from the data of one node. Each placement is either valid or void.
+//! Computes the used capacity of a worker from this node's copy of its document. Each reservation (*placement*) in the
+//! document is either valid or void, depending on the share of the capacity (*right*) that a quorum has granted to the
+//! replica that made it.
 //!
 //! A placement is valid if it fits into its replica's right, together with the replica's earlier valid placements. A
 //! settled placement is also valid: a quorum recorded it after its replica died. All other placements are void. For
@@ -17,7 +19,8 @@ use serde_json::{Map, Value as Json};
 
 use super::{Amounts, CapacityError, ESCROW, Escrow, FREED, PLACED, Placement, RECALLS};
 
-/// A placement that its replica must drop.
+/// A request to release a reservation (*placement*) that another replica has made. While that replica has a right on
+/// the worker, only it may remove the placement, so the request waits in the field `freed` until the replica sees it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Freed {
     /// The replica that made the placement.
@@ -45,7 +48,8 @@ pub struct Capacity {
     cells: BTreeMap<(String, String), Placement>,
 }
 
-/// The steps to release a thing that another replica placed.
+/// The plan for releasing capacity that other replicas have reserved for a thing, such as a VM: the edits to write, and
+/// the reservations that only a quorum can remove.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Release {
     /// Edits that ask the replica to drop the thing, or that remove a void placement.

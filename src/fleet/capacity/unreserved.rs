@@ -1,7 +1,8 @@
-//! A VM has no reservation if it has started before its worker got a limit. It still uses the resource.
+//! Accounts for VMs that use a worker's resources without a reservation, because they started before the worker got a
+//! limit.
 //!
-//! Such a VM gets no reservation later, because that could fail, or could race with its stop. Instead, a node leaves
-//! its size out of each new right and each new placement.
+//! Such a VM gets no reservation later, because that could fail, or could race with its stop. Instead, a node subtracts
+//! the VM's size from the free capacity whenever it asks for a share of the capacity or makes a reservation.
 
 use folkmoot_core::engine::Replica;
 

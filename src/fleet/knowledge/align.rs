@@ -1,11 +1,13 @@
-//! Compares two clauses term by term. The result lists common terms, differing terms, and terms that only one clause
-//! has.
+//! Compares two clauses of natural language term by term, to find duplicates and contradictions among statements. A
+//! *term* is a word stem, a name or a quantity. The result lists the common terms, the terms that exclude each other,
+//! and the terms that only one clause has.
 
 use super::lexicon::{are_opposite, lexicon};
 use super::text::{Part, Term};
 
 type Pairs<'a> = Vec<(&'a Term, &'a Term)>;
 
+/// The terms of two clauses, sorted into equal pairs, opposed pairs, and terms without a partner.
 #[derive(Debug)]
 pub struct Alignment<'a> {
     pub same: Pairs<'a>,

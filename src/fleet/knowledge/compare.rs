@@ -1,5 +1,6 @@
-//! Compares two texts and returns a verdict. It checks for a contradiction first: contradicting claims share most of
-//! their words, and would otherwise count as duplicates.
+//! Decides whether two statements are duplicates, contradict each other, overlap, or are unrelated. It checks for a
+//! contradiction first, because contradicting claims share most of their words, and would otherwise count as
+//! duplicates.
 
 pub use folkmoot_base::knowledge::{Class, Why};
 
@@ -7,7 +8,8 @@ use super::align::Alignment;
 use super::contradiction::contradict;
 use super::text::{Reading, Term};
 
-/// The thresholds and limits of a comparison.
+/// The thresholds at which two statements count as duplicates or as overlapping, and the limits on how many are
+/// compared.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Options {
     /// The minimum similarity of two duplicates, from 0 to 1. A lower value finds looser paraphrases, but also more
@@ -31,7 +33,8 @@ impl Default for Options {
     }
 }
 
-/// The result of comparing two items.
+/// The result of comparing two related statements: whether they are duplicates, contradict each other or overlap, with
+/// a score and the evidence.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verdict {
     /// How the two items are related.

@@ -1,5 +1,8 @@
-//! The conflicts by statement. Each decision is an edge from a superseded statement to its successor. Decisions from
-//! several sides can form a cycle. The edges of a cycle do not count, so some statement always stays.
+//! Works out which statements of the shared knowledge are superseded. A *knowledge conflict* is a pair of statements
+//! that contradict, repeat or overlap each other. Its decision can keep one of them, or replace both by a new text.
+//!
+//! Each such decision is an edge from a superseded statement to its successor. Concurrent decisions can form a cycle.
+//! The edges of a cycle do not count, so some statement always stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +12,8 @@ use serde_json::json;
 
 use super::statement::{REPLACEMENTS, hash, replacement_name, replacement_prefix, texts};
 
-/// A document of the collection `disputes`.
+/// Two statements that contradict, repeat or overlap each other, and the decision about them, as read from a document
+/// of the collection `disputes`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct KnowledgeConflict {
     /// `contradiction`, `duplicate` or `overlap`.
@@ -31,7 +35,8 @@ pub struct KnowledgeConflict {
 }
 
 impl KnowledgeConflict {
-    /// Each node gives a pair the same name. A changed text makes another pair.
+    /// The name of the document for the conflict between two statements. Each node gives a pair the same name. A
+    /// changed text makes another pair.
     pub fn name_of(pair: [&Statement; 2]) -> String {
         let parts = BTreeSet::from(pair.map(|it| (it.name(), &it.kind, &it.content)));
         format!("{}/{}", knowledge::DISPUTES, hash(&json!(parts)))
@@ -68,16 +73,18 @@ impl KnowledgeConflict {
     }
 }
 
-/// All conflicts.
+/// All knowledge conflicts, indexed by the statements that they involve. Their decisions form a graph that tells which
+/// statement supersedes which.
 #[derive(Debug, Default)]
 pub struct KnowledgeConflicts {
     /// By the names of their documents.
     pub by_name: BTreeMap<String, KnowledgeConflict>,
     /// The conflicts that [name](KnowledgeConflict::names) each statement.
     pub by_statement: BTreeMap<String, BTreeSet<String>>,
-    /// The conflicts that can supersede each statement. One statement can be in thousands of other ones.
+    /// The conflicts that can supersede each statement. They are kept apart from `by_statement`, because one statement
+    /// can be in thousands of other conflicts.
     against: BTreeMap<String, BTreeSet<String>>,
-    /// Has at least the statements in cycles. So a read need not follow each long chain to its end.
+    /// A superset of the statements that are in a cycle. So a read need not follow each long chain to its end.
     near_cycles: BTreeSet<String>,
 }
 
@@ -142,7 +149,9 @@ impl KnowledgeConflicts {
     }
 }
 
-/// What a conflict needs next. The upkeep removes, and the node that compares the statements writes.
+/// The next action that a knowledge conflict needs, so that the documents match its decision. The upkeep carries out
+/// the removals, and the node that compares the statements carries out the writes. A *replacement* is a new statement
+/// that supersedes both statements of the conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate<'a> {
     /// The decision for the replacement with this name no longer holds, so the replacement must go.
@@ -157,7 +166,8 @@ pub enum Fate<'a> {
     Done,
 }
 
-/// A copy of the conflicts, and of at least the statements that they name.
+/// Access to an in-memory copy of the knowledge conflicts, and of at least the statements that they name. The provided
+/// methods work out from this copy which statements are superseded, and what each conflict needs next.
 pub trait Statements {
     /// Finds a statement by its name.
     fn statement(&self, name: &str) -> Option<&Statement>;
@@ -202,7 +212,7 @@ pub trait Statements {
             && conflict.pair.iter().all(|it| self.has(it) && !self.conflicts().leads_to(it.name(), replacement))
     }
 
-    /// Compares a conflict with what it should be.
+    /// Decides what a conflict needs next, by comparing it with the current statements.
     fn fate<'a>(&self, conflict: &'a KnowledgeConflict) -> Fate<'a> {
         if let Some(old) = conflict.replacements.iter().find(|it| self.is_withdrawn(conflict, it)) {
             return Fate::Withdraw(old);

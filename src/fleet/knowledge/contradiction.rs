@@ -1,4 +1,4 @@
-//! Decides whether two clauses cannot both be true.
+//! Decides whether two clauses of natural language contradict each other, which means that they cannot both be true.
 //!
 //! Most facts that differ in one word are both true: `likes red` and `likes blue`, or `step 1 done` and `step 2 done`.
 //! So a difference counts only in one of the known forms below. In doubt, there is no contradiction.
@@ -8,7 +8,7 @@ use super::grammar::{Link, Mood};
 use super::lexicon::{Trait, lexicon};
 use super::text::{Part, Term};
 
-/// One of the two clauses, seen from the term in which they differ.
+/// One of two clauses that may contradict each other, split at the one term in which they differ.
 #[derive(Clone, Copy)]
 struct Side<'a> {
     before: &'a [Term],

@@ -1,4 +1,4 @@
-//! Finds out whether two words are forms of one word.
+//! Stemming for the search of statements in many languages: finds out whether two words are forms of one word.
 //!
 //! A statement is too short to tell its language, so only the script of a word chooses its rules. Where one Snowball
 //! stemmer serves a script, it gives the stem. Korean, Hebrew and Arabic attach small words, which two lists remove.
@@ -19,7 +19,7 @@ const ENDING_WEIGHT: f32 = 0.3;
 const STEM_LETTERS_MIN: usize = 3;
 /// No language has longer words. The limit bounds the work for other texts.
 const WORD_BYTES_MAX: usize = 96;
-/// As in `서버들에서는`.
+/// The maximum number of particles that are removed from a Korean word. `서버들에서는` has three.
 const PARTICLES_MAX: usize = 3;
 
 /// The particles of Korean nouns, and the endings of the verbs that nouns make.

@@ -1,8 +1,10 @@
-//! Reads the small words before a term. Only the search for contradictions needs this.
+//! Extracts a little English grammar from the function words before a term, such as `is`, `the` or `might`: the tense
+//! or mood, the preposition, and how the term is tied to the previous one. Only the search for contradictions needs
+//! this.
 
 use super::lexicon::{Trait, lexicon};
 
-/// How a term is tied to the term before it.
+/// The grammatical tie between a term of a clause and the term before it, such as a form of `to be` or a colon.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Link {
     /// No word stands between them.
@@ -17,7 +19,8 @@ pub enum Link {
     Other,
 }
 
-/// Two claims contradict each other only if they have the same mood.
+/// The tense or modality of a claim. Two claims contradict each other only if they have the same mood, so `was down`
+/// does not contradict `is up`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mood {
     #[default]
@@ -30,7 +33,8 @@ pub enum Mood {
     Unsure,
 }
 
-/// The state of a clause at one of its terms.
+/// The grammatical context of one term, collected from the words before it in its clause: the mood, the preposition,
+/// and the tie to the previous term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Grammar {
     pub link: Link,
@@ -75,7 +79,7 @@ impl Grammar {
         };
     }
 
-    /// Returns the state for a new term, and goes on behind it.
+    /// Returns the context of a new term, and resets the link and the preposition for the next one.
     pub fn take(&mut self, word: &str) -> Self {
         let taken = *self;
         // `is currently down` means `is down`.

@@ -1,4 +1,5 @@
-//! Stores items, and selects the pairs to compare.
+//! An inverted index of statements (*items*). It selects the few candidates that may repeat, overlap or contradict a
+//! given item, so that the item need not be compared with all others.
 //!
 //! For each word, the index has a list of the items with that word. A check looks up the rarest words of an item first.
 //! The items that share the most information with the checked item are compared in full. The texts are short, so these
@@ -40,7 +41,7 @@ const COMPARED_MIN: usize = 4;
 /// The maximum number of indexed words for one item. The first words of a text are enough to show its topic.
 const KEYS_MAX: usize = 512;
 
-/// The reason why an item was refused. Nothing was changed.
+/// The reason why the [`Index`] refused an item: the item is invalid, or the index is full. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Full {
     /// The item is malformed.
@@ -51,7 +52,8 @@ pub enum Full {
     Items,
 }
 
-/// Finds the items that repeat, overlap or contradict a given one.
+/// An in-memory index of statements, by their words and their embeddings. It finds the items that repeat, overlap or
+/// contradict a given one.
 #[derive(Debug, Default)]
 pub struct Index {
     by_kind: BTreeMap<String, KindIndex>,
@@ -59,7 +61,8 @@ pub struct Index {
     places: BTreeMap<String, (String, u32)>,
 }
 
-/// The items of one kind.
+/// The inverted index of the items of one kind, such as `fact`. Each kind has its own, because only items of the same
+/// kind are compared.
 #[derive(Debug, Default)]
 struct KindIndex {
     slots: Vec<Option<Entry>>,
@@ -70,6 +73,7 @@ struct KindIndex {
     lists: FxHashMap<u64, Vec<u32>>,
 }
 
+/// What a check needs to filter and rank an item without reading it: a hash of its id, and its time.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     /// A hash of the id. It breaks ties the same way on every node, whatever the order of the slots.
@@ -161,7 +165,8 @@ impl Index {
         exact.filter(move |(cosine, _)| *cosine >= cosine_min)
     }
 
-    /// Like [`Index::similar`], among the ids that `is_wanted` accepts. Other items take no place of a candidate.
+    /// Like [`Index::similar`], among the ids that `is_wanted` accepts. Other items do not count against the limit of
+    /// candidates.
     pub fn similar_among(&self, item: &Item, options: &Options, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Finding> {
         let Some(kind_index) = self.by_kind.get(&item.kind) else { return Vec::new() };
         let reading = Reading::of(&item.content);

@@ -1,4 +1,5 @@
-//! An item is a piece of knowledge. It is stored in the document `knowledge/<id>`.
+//! Parses and validates an *item*: one statement of the knowledge that agents share, stored in the document
+//! `knowledge/<id>`.
 
 pub use folkmoot_core::conflict::knowledge::CONTENT_BYTES_MAX;
 use serde::Deserialize;
@@ -9,7 +10,8 @@ use crate::vector::{Embedding, Unit, VectorError};
 /// The maximum length of a type, a source or an id.
 pub const NAME_BYTES_MAX: usize = 256;
 
-/// A statement that agents share.
+/// One piece of the knowledge that agents share: a statement in natural language, with its author, its confidence and
+/// perhaps its embedding.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Item {
     /// Identifies the item.

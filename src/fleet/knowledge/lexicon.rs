@@ -1,4 +1,5 @@
-//! The meaning of single words, read from `lexicon.toml`. To add a word, edit that file.
+//! The dictionary with which statements are compared: English stop words, synonyms, opposites, negators and units. It
+//! is read from `lexicon.toml`, so to add a word, edit that file.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -15,6 +16,7 @@ static LEXICON: LazyLock<Lexicon> = LazyLock::new(|| {
     toml::from_str(include_str!("lexicon.toml")).map_or_else(|_| Lexicon::default(), Lexicon::of)
 });
 
+/// The content of `lexicon.toml`, which explains each list.
 #[derive(Deserialize)]
 struct File {
     stop: String,
@@ -34,7 +36,9 @@ struct File {
     units: BTreeMap<String, BTreeMap<String, f64>>,
 }
 
-/// The role of a word in a contradiction. Up to `Harmless`, only the listed form of a word has the trait.
+/// A class of words that matters in the search for contradictions, such as the forms of `to be` or the words that mark
+/// the future. The order of the variants matters: up to `Harmless`, only the exact form in `lexicon.toml` has the
+/// trait, and the later traits apply to all words with the same stem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Trait {
@@ -65,12 +69,13 @@ pub enum Trait {
     Time,
 }
 
-/// The tables are only for lookups. Never iterate over them.
+/// The word lists of `lexicon.toml`, such as synonyms, opposites and units, as hash tables. Use the tables only for
+/// lookups. Never iterate over them, because results must not depend on the order of a hash table.
 #[derive(Debug, Default)]
 pub struct Lexicon {
     stop: FxHashSet<String>,
     fillers: FxHashSet<String>,
-    /// `contrasts`, `orders` and `places` have [roles](Lexicon::role).
+    /// `contrasts`, `orders` and `places` hold their words as hashes: see [`Lexicon::role`].
     contrasts: Vec<[Vec<u64>; 2]>,
     orders: Vec<u64>,
     places: Vec<u64>,

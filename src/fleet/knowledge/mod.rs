@@ -21,8 +21,9 @@
 //! `ranking` serves searches: a [`Query`] ranks texts by their [`Words`]. `words` finds the words of a text, and
 //! `endings` relates their forms. Neither takes part in a comparison.
 //!
-//! [`statement`] reads items and observations from documents, and [`conflicts`] knows which of them are superseded. A
-//! node and its upkeep both follow the documents with these, and take turns with other members by a [`schedule`].
+//! [`statement`] reads items from their documents, and also the *observations* in the memories of agents. [`conflicts`]
+//! knows which of these statements are superseded. A node and its upkeep both use the two modules to follow the
+//! documents, and use a [`schedule`] to take turns with the other members.
 //!
 //! `tests/knowledge.rs` measures accuracy and speed. The order in which items arrive does not matter: the same items
 //! give the same findings on every node.

@@ -1,5 +1,6 @@
-//! A quantity is a number with an optional unit, or a name such as `web-03` or `host-b`. Two quantities of the same
-//! kind can agree or exclude each other. They can also be merely compatible, like `at least 4 GB` and `8 GB`.
+//! Parses and compares the quantities in statements. A quantity is a number with an optional unit, or a name such as
+//! `web-03` or `host-b`. Two quantities of the same kind can agree or exclude each other. They can also be merely
+//! compatible, like `at least 4 GB` and `8 GB`.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -30,6 +31,7 @@ impl Bound {
     }
 }
 
+/// A number or a range of numbers in a statement, or a name of a series such as `web-03`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Quantity {
     /// The kind of the unit, such as `bytes` or `time`. For a name, a version or a time of day, the kind is `=` plus

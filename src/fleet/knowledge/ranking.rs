@@ -23,7 +23,7 @@ const NEIGHBOURS_MAX: usize = 8;
 /// A query counts only this many different words.
 const QUERY_WORDS_MAX: usize = 128;
 
-/// The words of a text, ready to be searched.
+/// The word forms of one text with their frequencies, prepared so that a [`Query`] can rank the text.
 #[derive(Clone, Debug, Default)]
 pub struct Words {
     /// The different forms of all words, one after the other. One string needs far less memory than one for each form.
@@ -83,22 +83,23 @@ impl Words {
     }
 }
 
-/// The words to search for.
+/// A parsed full-text query: the words to search for, each with its forms. It ranks texts with BM25.
 #[derive(Clone, Debug)]
 pub struct Query {
     words: Vec<Wanted>,
     is_english: bool,
 }
 
+/// One word of a query.
 #[derive(Clone, Debug)]
 struct Wanted {
-    /// Each with its weight.
+    /// The forms of the word, each with its weight.
     forms: Vec<(String, f32)>,
-    /// A text needs one of the other words.
+    /// True for a stop word such as `the`. A text matches only if it also has a word that is no stop word.
     is_stop: bool,
 }
 
-/// A text that has words of the query.
+/// One result of a full-text search: a text that contains words of the query.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Hit {
     /// The position of the text among those that were ranked.

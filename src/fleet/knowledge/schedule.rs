@@ -1,4 +1,5 @@
-//! Work that waits for this member's turn. All members see the same work. A later member usually finds it done.
+//! Staggers the background work on knowledge among the members. All members see the same work, so each delays it
+//! according to its place among them (its *turn*). A later member usually finds the work done.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,7 +7,8 @@ use std::time::Duration;
 /// Each member waits this much longer than the one before it.
 pub const TURN_WAIT: Duration = Duration::from_secs(3);
 
-/// Names of statements and documents, each with a time. No name is in it twice, so the data limits its size.
+/// A delay queue of the names of statements and documents that need work, each with the time at which it is due. No
+/// name is in the queue twice, so the amount of data limits its size.
 #[derive(Debug)]
 pub struct Timetable<T> {
     by_name: BTreeMap<String, T>,

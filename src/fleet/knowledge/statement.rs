@@ -1,4 +1,8 @@
-//! Reads statements from documents, and writes the statement that replaces a pair.
+//! Reads the statements of the shared knowledge from their documents, and plans the write of a *replacement*: a new
+//! statement that supersedes two conflicting ones.
+//!
+//! A statement is either an *item*, which is a document of the collection `knowledge`, or an *observation*, which is
+//! one text about an entity in the memory of an agent.
 
 use std::collections::BTreeSet;
 
@@ -18,9 +22,9 @@ pub const ENTITIES: &str = "entities/";
 pub const OBSERVATIONS: &str = "observations";
 /// The collection with the vectors of observations.
 pub const EMBEDDINGS: &str = "observation_vectors";
-/// The field there that names the observation.
+/// The field of a vector's document that names its observation.
 pub const OWNER: &str = "statement";
-/// The set of a conflict with the statements that were written to replace its pair.
+/// The field of a conflict's document that lists the statements that were written to replace its pair.
 pub const REPLACEMENTS: &str = "replacements";
 /// The type of an observation.
 const FACT: &str = "fact";

@@ -1,4 +1,5 @@
-//! Splits a text into clauses, and each clause into terms. A term is a word stem, a name or a quantity.
+//! Parses a statement for the comparison with others. It splits the text into clauses, and each clause into terms. A
+//! term is a word stem, a name or a quantity.
 //!
 //! The terms before the verb are the subject of the clause. So `web-01 is down` says nothing about `web-02`. The word
 //! before a term is its role.
@@ -26,7 +27,7 @@ const PRONOUNS: [&str; 8] = ["it", "he", "she", "they", "we", "you", "i", "who"]
 /// Terms leave these out, but they change the meaning: `C++` and `C#`, or `< 5` and `> 5`.
 const SYMBOLS: &str = "<>≤≥≠+#$€£¥₹";
 
-/// The position of a term in its clause.
+/// Where a term stands in its clause: in the subject, or after one of two kinds of verbs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// Before the verb.
@@ -37,6 +38,7 @@ pub enum Part {
     Action,
 }
 
+/// A meaningful word of a clause, such as a stem, a name or a quantity, with its grammatical context.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Term {
     /// A hash of the stem or the quantity. Equal terms have equal keys. The index looks terms up by key.
@@ -65,7 +67,7 @@ impl Term {
     }
 }
 
-/// A text, ready to be compared.
+/// A text that was parsed into clauses of terms, so that it can be compared with another text.
 #[derive(Clone, Debug, Default)]
 pub struct Reading {
     pub clauses: Vec<Vec<Term>>,
@@ -152,7 +154,8 @@ fn parts(word: &str) -> impl Iterator<Item = &str> {
     word.split(move |c| !whole && matches!(c, '-' | '/' | '_' | '.')).filter(|part| !part.is_empty())
 }
 
-/// The part of a clause that was read so far.
+/// The parser that turns the words of one clause into terms. It has the terms so far, and the negation, bound and
+/// grammar that apply to the next term.
 #[derive(Default)]
 struct Reader {
     terms: Vec<Term>,

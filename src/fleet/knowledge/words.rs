@@ -1,4 +1,4 @@
-//! Splits a text into the words that a search can find.
+//! The tokenizer of the full-text search: splits a text into the words that a search can find.
 //!
 //! Only searches use these words, and no node stores them. The comparison of statements reads texts in its own way.
 
@@ -124,7 +124,8 @@ fn starts_part(before: char, c: char, rest: &str) -> bool {
     c.is_uppercase() && (before.is_lowercase() || !matches!(small(), "" | "s" | "v"))
 }
 
-/// Decides whether to cut between two characters. It also gets the text behind them.
+/// A rule for splitting a word into pieces. It gets two adjacent characters and the text after them, and returns true
+/// to cut between the two.
 type Cut = fn(char, char, &str) -> bool;
 
 fn pieces(mut text: &str, is_cut: Cut) -> impl Iterator<Item = &str> {

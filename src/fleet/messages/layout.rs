@@ -1,4 +1,5 @@
-//! The documents of the system collection `mailboxes`.
+//! How messages and acknowledgements are stored: the names and fields of the documents in the system collection
+//! `mailboxes`. A *notice* takes the place of messages that a full mailbox has dropped.
 //!
 //! ```text
 //! order                                              number                    the counter of the cluster
@@ -33,7 +34,8 @@ pub(super) const POSITION: &str = "position";
 pub(super) const DROPPED: &str = "-dropped";
 const NUMBER_LEN: usize = 12;
 
-/// The value of the field `letter`.
+/// Everything about a stored message except its body: its id, its time, its sender and its recipient. It is the value
+/// of the field `letter` in the message's document.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Envelope {
     pub id: String,
@@ -42,7 +44,8 @@ pub(super) struct Envelope {
     pub outgoing: OutgoingMessage,
 }
 
-/// The name of a message or a notice, taken apart.
+/// The parsed document name of a message, or of a notice about dropped messages. The name alone tells the mailbox, the
+/// priority, the writer and the number, so a reader can order and skip messages without decoding them.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry<'s> {
     pub name: &'s str,

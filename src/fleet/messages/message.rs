@@ -1,4 +1,4 @@
-//! The types of a message, and their limits.
+//! The types for the messages between workers and agents: recipients, outgoing and stored messages, errors, and limits.
 
 use std::fmt;
 
@@ -24,7 +24,8 @@ pub const GROUPS_MAX: usize = 16;
 pub const TTL_MS_DEFAULT: u64 = 7 * 86_400_000;
 const GROUP: &str = "group:";
 
-/// The mailbox of a message. As text, it is `NAME`, `group:NAME` or `all`.
+/// The addressee of a message, which also names its mailbox: one receiver, a group, or everybody. As text, it is
+/// `NAME`, `group:NAME` or `all`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Recipient {
@@ -67,7 +68,7 @@ impl fmt::Display for Recipient {
     }
 }
 
-/// A message to send.
+/// A message as its sender submits it: the recipient, the body, and options such as the priority and the time to live.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OutgoingMessage {
@@ -124,10 +125,10 @@ pub(super) fn check_task(task: Option<&str>) -> Result<(), MessageError> {
     if task.is_none_or(|task| (1..=ID_BYTES_MAX).contains(&task.len())) { Ok(()) } else { Err(MessageError::Task) }
 }
 
-/// A message that was sent.
+/// A message as a receiver reads it: what the sender submitted, with its id and the time of the send.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Message {
-    /// The id of the message, or else an id that the node generated.
+    /// The id that the sender chose, or else an id that the node generated.
     pub id: String,
     /// The time of the send, by the clock of the sender's node.
     pub at_ms: u64,
@@ -135,7 +136,8 @@ pub struct Message {
     pub outgoing: OutgoingMessage,
 }
 
-/// A full mailbox has dropped at least one message that the receiver had not acknowledged.
+/// A notice to a receiver that it has lost messages: a full mailbox has dropped at least one that the receiver had not
+/// acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Dropped {

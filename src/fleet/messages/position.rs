@@ -1,4 +1,6 @@
-//! A position says what a receiver has acknowledged: the highest number in each stream. It is valid at every node.
+//! A *position* is a receiver's cursor in its inbox, and says which messages it has acknowledged. It has the highest
+//! message number of each *stream*, which consists of the messages that one replica wrote into one mailbox with one
+//! priority. A position is valid at every node.
 //!
 //! ```text
 //! text   "m" | (hash of the stream's name, 8 digits | number, 8 digits)…     digits of base64url
@@ -24,7 +26,8 @@ pub(super) const NUMBER_MAX: u64 = (1 << 48) - 1;
 const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 const ENTRY_LEN: usize = 16;
 
-/// A place in one stream.
+/// An offset in one stream of messages: the hash of the stream's name, and the number of a message in it. A
+/// [`Position`] has one mark for each stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
     pub stream: u64,
@@ -35,7 +38,9 @@ pub(super) fn stream_hash(name: &str) -> u64 {
     xxh3_64(name.as_bytes()) & NUMBER_MAX
 }
 
-/// The default position is before all messages.
+/// A receiver's cursor in its inbox, which says which messages it has read or acknowledged. Like a version vector, it
+/// has the highest message number for each *stream*: the messages of one writer, mailbox and priority. The default
+/// position is before all messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     /// For each stream: its number, and the value of `steps` when it advanced.

@@ -1,5 +1,6 @@
-//! Reads an inbox. The cost depends on the number of its streams and on the size of the page, and not on other
-//! mailboxes.
+//! Reads the next messages of a receiver's inbox, and plans its acknowledgements. The cost of a read depends on the
+//! size of the page and on the number of streams in the inbox (one for each writer, mailbox and priority), and not on
+//! other mailboxes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ pub struct Inbox {
     pub task: Option<String>,
 }
 
-/// One item of an inbox.
+/// What a receiver gets from its inbox: a message, or a notice that messages were dropped.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Delivery {
     /// A message for the receiver.
@@ -183,6 +184,7 @@ pub(super) fn stored_position(replica: &Replica, task: Option<&str>, name: &str)
     stored
 }
 
+/// Merges the streams of an inbox, or of all mailboxes of a task, into one page.
 struct Reader<'a> {
     replica: &'a Replica,
     is_wanted: &'a dyn Fn(&OutgoingMessage) -> bool,
@@ -191,7 +193,8 @@ struct Reader<'a> {
     now: Now,
 }
 
-/// The next unread entry of each stream, in the order of delivery.
+/// The frontier of a merge of message streams: the next unread message or notice of each stream, sorted in the order of
+/// delivery.
 type Heads<'s> = BTreeMap<(Reverse<Priority>, u64, &'s str), Entry<'s>>;
 
 impl<'a> Reader<'a> {

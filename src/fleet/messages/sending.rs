@@ -1,4 +1,5 @@
-//! Plans the writes of a send. The caller must apply them before it releases the replica, as one transaction.
+//! Plans the writes that put a message into its mailbox, and that drop old messages if the mailbox is full. The caller
+//! must apply the writes as one transaction, before it releases the replica's lock.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use super::reading::stored_position;
 /// concurrently.
 const DROPS_MAX: usize = 64;
 
-/// A planned send.
+/// The plan for sending one message: the writes to apply, and the older messages that they drop from a full mailbox.
 #[derive(Clone, Debug, Default)]
 pub struct Sending {
     /// Identifies the message.
@@ -80,8 +81,8 @@ pub(super) fn check_room(replica: &Replica) -> Result<(), MessageError> {
     if is_full { Err(MessageError::Full) } else { Ok(()) }
 }
 
-/// The number is at least the time. So concurrent messages are roughly in the order of their sends. A value near the
-/// maximum is forged, and leaves no room to count.
+/// The number of the next message. It is at least the wall-clock time in ms, so concurrent messages are roughly in the
+/// order of their sends. A counter near the maximum is ignored, because it is forged, and leaves no room to count.
 fn next_number(replica: &Replica, counter: &Address, now: Now) -> u64 {
     let values = replica.state().document(counter.as_str()).into_iter().flat_map(|it| layout::values(it, NUMBER));
     let last = values.filter_map(|value| value.as_u64()).filter(|number| *number < NUMBER_MAX / 4 * 3).max();

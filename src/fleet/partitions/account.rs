@@ -1,4 +1,5 @@
-//! Combines the observations of many nodes into one report for each partition.
+//! Combines the observations of many nodes into one report for each network partition. An *observation* is one node's
+//! record of which members it could not reach, and when.
 //!
 //! Two observations belong to the same partition if their times overlap and both name the same node. This node can be
 //! the observer or an unreachable node. A report has the id of its earliest observation. You can also find the report
@@ -49,7 +50,8 @@ fn grouped<'a>(ordered: &[&'a (String, Observation)]) -> Vec<Vec<&'a (String, Ob
     by_first.into_values().collect()
 }
 
-/// A union-find structure. Each set is represented by its first member.
+/// A union-find structure over the indexes of observations, which groups those that belong to the same partition. Each
+/// set is represented by its first member.
 struct Groups {
     parents: Vec<usize>,
 }

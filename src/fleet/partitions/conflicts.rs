@@ -1,4 +1,5 @@
-//! Finds the *write conflicts* of a partition: the places where its sides made conflicting writes.
+//! Finds the *write conflicts* of a network partition: the fields and documents to which its sides made conflicting
+//! writes.
 //!
 //! The input is a document from the history, as it was at the end of the partition. The present state is not enough:
 //! it forgets tombstones, and the fields of a deleted document. Entries of one cell are always concurrent. So the times
@@ -14,7 +15,7 @@ use serde_json::Value as Json;
 
 use super::Partition;
 
-/// A field, or one key of a map.
+/// The place in a document where a write conflict can occur: a field, or one key of a map.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Register {
     /// The field that had concurrent values.
@@ -44,7 +45,7 @@ impl Register {
     }
 }
 
-/// A write that takes part in a conflict.
+/// One of the conflicting writes in a [`WriteConflict`], with the side of the partition that made it.
 #[derive(Clone, Debug)]
 pub struct SideWrite {
     /// An index into the sides of the report.
@@ -57,7 +58,8 @@ pub struct SideWrite {
     pub value: Option<Json>,
 }
 
-/// A register that several sides of a partition wrote.
+/// A field, or a key of a map, to which several sides of a network partition wrote different values, with these writes.
+/// It can also be a whole document that one side deleted while another changed it.
 #[derive(Clone, Debug)]
 pub struct WriteConflict {
     /// `None` if one side deleted the document and another side changed it. Then the values are whole documents.
@@ -66,7 +68,8 @@ pub struct WriteConflict {
     pub writes: Vec<SideWrite>,
 }
 
-/// The sides of one partition, by replica.
+/// Finds the write conflicts of one network partition in documents. For that, it knows when the partition began, and on
+/// which side each replica was.
 #[derive(Debug)]
 pub struct Split<'a> {
     sides: BTreeMap<Slot, usize>,

@@ -1,5 +1,5 @@
-//! Builds a report for each partition. The report shows the nodes on each side and the duration of the partition. It
-//! also lists the affected writes and work, and the resolution of each conflict.
+//! Builds a report for each network partition. The report shows the nodes on each side and the duration of the
+//! partition. It also lists the affected writes and work, and the resolution of each conflict.
 //!
 //! | | |
 //! |---|---|
@@ -8,7 +8,8 @@
 //! | [`conflicts`] | finds the places where the sides made conflicting writes |
 //! | [`conflict`] | describes how a conflict between the sides was resolved |
 //!
-//! Each node writes an observation when it reaches the others again ([`engine::partition`](folkmoot_core::engine::partition)).
+//! Each node writes an *observation* of the members that it lost, once it reaches them again: see
+//! [`engine::partition`](folkmoot_core::engine::partition).
 //!
 //! A report is computed at each read. Its inputs are all replicated: the observations, the conflicts, the notes on
 //! conflicts, and the names of the members. The computation uses no clock, no failure detector and no ledger. So nodes

@@ -16,7 +16,8 @@ use super::account::ObservationSummary;
 /// different times.
 const BLUR_MS: u64 = 1_000;
 
-/// The partition at its widest moment.
+/// The sides of a network partition at its *widest moment*, when the most pairs of nodes could not reach each other. It
+/// also lists the broken links that the sides do not explain.
 #[derive(Debug, Default)]
 pub(super) struct WidestSplit {
     pub sides: Vec<Side>,

@@ -1,7 +1,10 @@
-//! Deletes the records of the oldest clients. A deletion is safe at any time, so no wrong clock can harm it.
+//! Limits the number of records with which the cluster recognizes repeated writes, by deleting those of the oldest
+//! clients.
 //!
-//! The document `repeats/horizon` has the newest time in the id of any deleted record. Only a new client makes a node
-//! delete records, so there is no timer.
+//! The id of a client contains the time at which it was issued. The *horizon*, in the document `repeats/horizon`, is
+//! the newest such time among all deleted records. A client whose id is not newer must get a new one. So a deletion is
+//! safe at any time, and a wrong clock can do no harm. Only a new client makes a node delete records, so there is no
+//! timer.
 
 use folkmoot_core::document::{Address, Document, Write};
 use folkmoot_core::engine::{Mutant, Now, Replica};
@@ -14,7 +17,7 @@ const HORIZON: &str = "repeats/horizon";
 /// One new client deletes at most this many records. That holds the replica's lock for about a millisecond.
 const DELETIONS_MAX: usize = 128;
 
-/// Says how many clients the cluster remembers, and for how long.
+/// The limits on the records that recognize repeated writes: how many clients the cluster remembers, and for how long.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
     /// With this many records, a new client replaces the one with the oldest id.

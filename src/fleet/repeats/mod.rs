@@ -1,4 +1,5 @@
-//! Numbered writes: a client can repeat a write, and the cluster keeps one record for each client.
+//! Deduplicates retried writes. A client numbers its writes, so it can repeat one whose answer was lost without
+//! applying it twice. For that, the cluster keeps only one record for each client.
 //!
 //! The idea comes from RIFL (Lee et al., 2015) and from Kafka's idempotent producer. A client gets a [`Ticket`] from a
 //! node, and numbers its writes. It sends one write at a time, so each number also says that the client needs no

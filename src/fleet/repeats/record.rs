@@ -1,4 +1,5 @@
-//! The record of one client, and the decision about its next write.
+//! Decides whether a client's numbered write is new or a retry, from the record that the cluster keeps of that client's
+//! last write.
 //!
 //! The name of a record is `repeats/client/TIME-HASH`, so the oldest id comes first. The hash covers the id and the
 //! name of the token. The only field has the number of the last write, a hash of its request, and the created id.
@@ -22,7 +23,8 @@ const IN_FLIGHT_MS: u64 = 1_000;
 /// After this time, a started node stops waiting for the members. In a large cluster, their reports take up to 10 s.
 const MEMBERS_WAIT_MS: u64 = 15_000;
 
-/// One write of a client. Its repeats are equal to it.
+/// The identity of a write that a client may retry: the client's ticket, its sequence number for the write, and a hash
+/// of the request. A retry has the same identity, which is how a node recognizes it.
 #[derive(Clone, Debug)]
 pub struct NumberedWrite {
     ticket: Ticket,
@@ -31,7 +33,8 @@ pub struct NumberedWrite {
     address: Address,
 }
 
-/// What a node does with a numbered write.
+/// The verdict on a write that a client has numbered: it is new and must be applied, or it is a retry of a write that
+/// was already applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
     /// Apply the write together with [`NumberedWrite::record`], before anything else changes the replica.
@@ -45,7 +48,8 @@ pub enum Admission {
     },
 }
 
-/// The reason why a node does not apply a numbered write. An earlier attempt may have been applied.
+/// The reason why a node refuses a write that a client has numbered for safe retries. An earlier attempt of the write
+/// may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {

@@ -1,4 +1,5 @@
-//! The id of a client, and its permission to write at one node.
+//! The ticket that a client sends with its numbered writes, so that a node can recognize retries. A ticket identifies
+//! the client, and binds it to the one node that may apply its writes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +10,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::horizon::{horizon_ms, issue_ms};
 
-/// Identifies a client among those of its token.
+/// Identifies a client that numbers its writes for safe retries. The id is unique among the clients that use the same
+/// access token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientId {
     /// The time at which a node issued the id. It tells expired clients from new ones.
@@ -17,16 +19,18 @@ pub struct ClientId {
     pub(super) random: u64,
 }
 
-/// The id of a client, with the node and the process that it writes to. It is not a secret.
+/// What a client sends with each numbered write, so that retries are applied only once: its id, and the node and the
+/// process that issued the ticket. Only that node accepts the writes, because only it can know whether it has applied
+/// one. A ticket is not a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
-    /// It stays the same when the client moves to another node.
+    /// The id of the client. It stays the same when the client moves to another node.
     pub client: ClientId,
     pub(super) node: u64,
     pub(super) replica: u64,
 }
 
-/// A text is not a ticket.
+/// The error for a text that cannot be parsed as a [`Ticket`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the ticket is malformed: send it as the node returned it")]
 pub struct ParseTicketError;

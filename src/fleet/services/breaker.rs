@@ -1,4 +1,5 @@
-//! A circuit breaker (Nygard, "Release It!", 2007, chapter 5).
+//! The circuit breaker of a service, which the results of its health checks drive (Nygard, "Release It!", 2007, chapter
+//! 5).
 //!
 //! ```text
 //! closed --5 failures in a row--> open --the backoff ends--> half-open --the next check passes--> closed
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::spec::{FAILURES, INTERVAL_MS, ServiceError, ServiceSpec, check_range};
 
+/// The state of one circuit breaker, with the counts that decide when it opens and closes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Breaker {
     pub state: BreakerState,
@@ -29,7 +31,8 @@ pub(super) struct Breaker {
     is_current: bool,
 }
 
-/// The part of a definition that the breaker needs.
+/// The settings of a circuit breaker, taken from the definition of a service or an instance: the interval of the
+/// checks, the number of failures that opens the breaker, and the longest backoff.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Thresholds {
     pub interval_ms: u64,

@@ -1,4 +1,5 @@
-//! The latest changes of a service.
+//! The short log of a service's latest health events, such as a failed check or an opened breaker. It is a map in the
+//! document of the service.
 //!
 //! The key of an event is `<number>-<node>`. A new event gets a higher number than all events that the node knows. So
 //! the order of the events does not depend on any clock.

@@ -1,4 +1,5 @@
-//! An instance of a service: one program on one member, which that member checks.
+//! Reads and writes the instances of services, for service discovery. An *instance* is one program that provides a
+//! service on one member, and that member checks its health.
 //!
 //! Its document is `instances/<service>/<node>/<id>`. Only its own node writes it, and only after a change. Any node
 //! can delete it.
@@ -32,7 +33,8 @@ const CHECKS_MAX: u64 = 32;
 const HOST_BYTES_MAX: usize = 253;
 const LABEL_BYTES_MAX: usize = 63;
 
-/// Turns the results of one check of an instance into a health.
+/// The circuit breaker of one health check of a service instance. It turns each result of the check into an
+/// [`InstanceHealth`], and tells when the recovery command must run.
 #[derive(Debug)]
 pub(super) struct InstanceBreaker {
     breaker: Breaker,
@@ -113,7 +115,8 @@ pub fn is_inherited(replica: &Replica, instance: &Instance) -> bool {
     stored.is_some_and(|stored| owners(replica, stored).any(|node| node != replica.id().node))
 }
 
-/// Lets the writes of [`register`] write the definition even if it is there already. This node then owns the instance.
+/// Changes the writes of [`register`], so that they write the definition even if the document already has it. This node
+/// then owns the instance.
 pub fn own(replica: &Replica, mut writes: Vec<(Address, Write)>) -> Vec<(Address, Write)> {
     for (address, write) in &mut writes {
         if let (true, Write::Upsert(edits)) = (replica.state().is_visible(address.as_str()), write) {

@@ -1,4 +1,5 @@
-//! Runs many futures within one workflow, without a runtime.
+//! A small executor that runs many futures, such as health checks, concurrently within one workflow. It needs no async
+//! runtime, so the simulator can run it too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, poll_fn};
@@ -8,8 +9,8 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use crate::host::locked;
 
-/// A set of futures. It polls only those that were woken, the oldest first. `FuturesUnordered` cannot drop a single
-/// future.
+/// A set of concurrent futures, each of which can be cancelled by its id. `FuturesUnordered` does not fit, because it
+/// cannot drop a single future. The set polls only the futures that were woken, the oldest first.
 pub(super) struct Jobs<T> {
     running: BTreeMap<JobId, Job<T>>,
     started: u64,
@@ -24,6 +25,7 @@ struct Job<T> {
     waker: Waker,
 }
 
+/// The jobs that must be polled again, and the waker of the workflow that polls them.
 #[derive(Default)]
 struct Woken {
     jobs: Mutex<BTreeSet<JobId>>,
@@ -32,7 +34,8 @@ struct Woken {
 
 struct JobWaker(JobId, Arc<Woken>);
 
-/// Wakes one waiting workflow. A signal that comes before the wait is kept.
+/// A notification for one waiting workflow, like tokio's `Notify` but without a runtime. A signal that is sent before
+/// the wait begins is kept.
 #[derive(Debug, Default)]
 pub(super) struct Signal(Mutex<(bool, Option<Waker>)>);
 

@@ -17,9 +17,9 @@ use crate::host::{FellBehind, Host, either};
 
 /// The least time between two looks at the services. Waking at every change would slow down a busy node.
 const LOOK_MS: u64 = 250;
-/// The longest such time.
+/// The longest time between two looks.
 const IDLE_MS_MAX: u64 = 60_000;
-/// The longest such time while the node cannot write.
+/// The longest time between two looks while the node cannot write.
 const UNWRITABLE_MS_MAX: u64 = 1_000;
 
 /// Checks the services that this node owns or has taken over, until the node stops.
@@ -117,7 +117,8 @@ impl<H: Host, P: Prober> Monitor<H, P> {
                 services.values_mut().flatten().for_each(|it| it.begin_if_due(replica, now));
                 replica.membership().cannot_write(&replica.id().node)
             });
-        // The last reports of this node stand again, although they lack the results that it could not write.
+        // Once this node can write again, the others trust its last reports again, although these lack the results that
+        // it could not write. So all checks run at once.
         if std::mem::replace(&mut self.cannot_write, cannot_write) && !cannot_write {
             services.values_mut().flatten().filter_map(|it| it.duty.as_mut()).for_each(|duty| duty.is_urgent = true);
         }
@@ -138,7 +139,7 @@ impl<H: Host, P: Prober> Monitor<H, P> {
         idle_ms.min(due_ms.saturating_sub(now.mono_ms()).clamp(LOOK_MS, idle_ms_max))
     }
 
-    /// Returns true if there was one to retract.
+    /// Retracts each standing report of this node that no recent check has confirmed. Returns true if there was one.
     fn retract_reports(&self) -> bool {
         let now = self.host.now();
         let watchers = self.services.values().flatten();
@@ -196,9 +197,8 @@ impl<H: Host, P: Prober> Monitor<H, P> {
     }
 }
 
-/// Writes a report and its events together, if anything has changed.
-/// If the node cannot write, the status becomes stale, and a standby takes
-/// over. The events are then only in the log.
+/// Writes a report and its events together, if anything has changed. If the node cannot write, the status becomes
+/// stale, and a standby takes over. The events are then only in the log.
 fn publish<H: Host>(host: &H, me: &str, address: &Address, report: Report, events: &[ServiceEvent]) {
     for event in events {
         let answer = event.answer.map(tracing::field::display);

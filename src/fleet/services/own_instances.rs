@@ -1,6 +1,8 @@
-//! The instances of one node, and the workflow that checks them and runs their recovery commands.
+//! The service instances that are registered on this node, and the workflow that checks their health and runs their
+//! recovery commands.
 //!
-//! A result that the node cannot write stays here. The node answers with it, and writes it as soon as it can.
+//! If the node cannot write a result to the instance's document, the result stays in memory here. The node answers with
+//! it, and writes it as soon as it can.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -25,7 +27,8 @@ const IDLE_MS_MAX: u64 = 60_000;
 /// as soon as this node can write.
 const RETRY_MS: u64 = 1_000;
 
-/// The instances of this node. The second part of each key is the service: a restored disk can repeat an id.
+/// The service instances that are registered on this node, by their ids and by the ids of their checks. Each key also
+/// has the name of the service, because a restored disk can bring back an id that another service uses by now.
 #[derive(Debug, Default)]
 pub struct OwnInstances {
     by_id: BTreeMap<(String, String), Arc<OwnInstance>>,
@@ -35,21 +38,24 @@ pub struct OwnInstances {
     changes: Arc<UnwrittenChanges>,
 }
 
-/// The instances that have changed although their documents have not, by the names of these documents.
+/// The dirty set of the instances whose health has changed only in memory, as when the node could not write a result.
+/// It has the names of their documents, and a signal that wakes the reader, because no change of a document will.
 #[derive(Debug, Default)]
 struct UnwrittenChanges {
     names: Mutex<BTreeSet<Arc<str>>>,
     signal: Signal,
 }
 
-/// The definitions that have begun or ended since the workflow last looked.
+/// The queue through which the workflow that checks instances learns of registrations: the instances that were added,
+/// redefined or removed since it last looked, and a signal that wakes it.
 #[derive(Debug, Default)]
 struct Inbox {
     changed: Mutex<BTreeMap<u64, Arc<OwnInstance>>>,
     signal: Signal,
 }
 
-/// One definition of an instance of this node.
+/// A service instance on this node, with the live state of its checks: their breakers, their heartbeats and their
+/// latest results. If the definition of the instance changes, a new value replaces this one.
 #[derive(Debug)]
 pub struct OwnInstance {
     /// The definition. Its results are outdated: see [`Self::current`].
@@ -67,6 +73,7 @@ pub struct OwnInstance {
     has_ended: AtomicBool,
 }
 
+/// The state of all checks of one instance, and of its recovery command.
 #[derive(Debug)]
 struct Results {
     checks: Vec<CheckResults>,
@@ -79,6 +86,7 @@ struct CheckResults {
     failing_since_ms: Option<u64>,
 }
 
+/// How far the recovery command of an instance has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Recovery {
     Off,
@@ -87,9 +95,11 @@ enum Recovery {
     Begun,
 }
 
-/// The number of a definition, and the index of one of its checks. Its recovery command uses the index 0.
+/// Identifies one check of one instance in the scheduler: the `number` of the [`OwnInstance`], and the index of the
+/// check. The instance's recovery command uses the index 0.
 type Key = (u64, usize);
 
+/// The state of the workflow that checks the instances of this node, and runs their recovery commands.
 struct Checker<H, P> {
     host: H,
     prober: P,
@@ -364,7 +374,8 @@ impl<H: Host, P: Prober> Checker<H, P> {
         }
     }
 
-    /// A running recovery command outlives its instance: a program may deregister while the command restarts it.
+    /// Starts the checks of a new definition, or cancels those of one that has ended. A running recovery command
+    /// outlives its instance, because a program may deregister while the command restarts it.
     fn follow(&mut self, own: Arc<OwnInstance>) {
         if own.has_ended() {
             self.instances.remove(&own.number);

@@ -1,4 +1,4 @@
-//! Decides when checks and recovery commands run, and ends them after their time.
+//! Decides when health checks and recovery commands run, limits how many run at once, and ends those that time out.
 //!
 //! A node has one scheduler for its services, and one for its instances. Each has its own limits. A scheduler does not
 //! know what a result means.
@@ -38,7 +38,8 @@ const RECOVERY_MS_MAX: u64 = 120_000;
 /// earlier time. This spreads the checks over the interval.
 const CROWD: usize = 8;
 
-/// Runs checks and commands. A node uses its network and starts processes. The simulator has mock services.
+/// Carries out the health checks and recovery commands of services. A real node uses its network and starts processes,
+/// and the simulator has mock services.
 ///
 /// The scheduler drops a future when its time is over. This must close the connection, or stop the command.
 pub trait Prober: Clone + Send + Sync + 'static {
@@ -65,7 +66,8 @@ pub trait Prober: Clone + Send + Sync + 'static {
     }
 }
 
-/// Schedules the checks with keys of the type `K`. No step visits all checks: a node can have 16,384 instances.
+/// Runs health checks at their intervals, and recovery commands on request, within limits on how many run at once. A
+/// key of the type `K` identifies each check. No step visits all checks, because a node can have 16,384 instances.
 pub(super) struct Scheduler<H, K> {
     host: H,
     planned: BTreeMap<K, Planned>,
@@ -78,15 +80,17 @@ pub(super) struct Scheduler<H, K> {
     jobs: Jobs<(K, Done)>,
 }
 
-/// How a check repeats.
+/// The schedule of one health check: its interval, an offset that spreads many checks over that interval, and whether
+/// it is a command, because commands have lower limits.
 #[derive(Clone, Copy)]
 pub(super) struct Timing {
     interval_ms: u64,
-    /// In a crowd, the second check comes this much earlier.
+    /// If more than `CROWD` checks run when this one first starts, its second run comes this much earlier.
     spread_ms: u64,
     is_command: bool,
 }
 
+/// A repeating check in the scheduler, with the time of its next run.
 struct Planned {
     timing: Timing,
     due_ms: u64,
@@ -94,7 +98,7 @@ struct Planned {
     took_ms: Option<u64>,
 }
 
-/// One run of a check.
+/// Everything that the scheduler needs to run a health check once: the prober, the target and the timeout.
 pub(super) struct Attempt<P> {
     pub prober: P,
     pub service: String,
@@ -105,6 +109,7 @@ pub(super) struct Attempt<P> {
     pub was_recovering: bool,
 }
 
+/// What has ended, as the scheduler reports it: a check, a wait for a heartbeat, or a recovery command.
 #[derive(Clone, Copy)]
 pub(super) enum Done {
     /// A probe has ended, or a heartbeat is overdue.
@@ -114,7 +119,7 @@ pub(super) enum Done {
     Recovered(Answer),
 }
 
-/// A check that has ended.
+/// The result of one run of a health check: the answer, and how long it took.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Checked {
     pub answer: Answer,
@@ -123,14 +128,16 @@ pub(super) struct Checked {
     pub was_recovering: bool,
 }
 
-/// The limits that a check counts against.
+/// The class of a health check, which decides the concurrency limits that apply to it. Commands and slow checks have
+/// lower limits of their own, so that they leave room for quick checks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Cost {
     pub is_command: bool,
     pub is_slow: bool,
 }
 
-/// Counts the running checks, by `is_command` and then by `is_slow`.
+/// The number of running health checks of each [`Cost`], with which the scheduler enforces its concurrency limits. The
+/// indexes are `is_command` and then `is_slow`.
 #[derive(Default)]
 pub(super) struct Load([[usize; 2]; 2]);
 

@@ -1,4 +1,5 @@
-//! The definition of a service: its check, its times, and the nodes that may check it.
+//! Validates the definition of a service, which consists of its health check, its intervals, and the nodes that may
+//! check it. Also computes the order in which standbys take over the check from the owner.
 
 use std::ops::RangeInclusive;
 
@@ -14,14 +15,15 @@ use crate::name::{NameError, check_name, shortened};
 use crate::write::WriteError;
 
 const DAY_MS: u64 = 86_400_000;
-/// Each check writes one report. So one service causes at most 10 writes per second.
+/// Each check writes at most one report. So one service causes at most 10 writes per second.
 pub(super) const INTERVAL_MS: RangeInclusive<u64> = 100..=DAY_MS;
 /// The longest time for which one check can hold a connection or a process.
 pub const TIMEOUT_MS_MAX: u64 = 60_000;
 pub(super) const FAILURES: RangeInclusive<u64> = 1..=100;
 /// The maximum number of standbys that a service can name.
 const STANDBYS_MAX: usize = 16;
-/// The reason why an operation on a service or an instance failed. Nothing was changed, unless the cause says otherwise.
+/// The reason why an operation on a service or an instance failed. Nothing was changed, unless the cause says
+/// otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServiceError {

@@ -1,4 +1,5 @@
-//! Reads and writes the definition of a service and the reports of its checks.
+//! Reads and writes the document of a service: its definition, and the *reports* in which each checking node publishes
+//! its latest result. Readers get the health of the service from these reports.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,12 +26,13 @@ const REPORTS: &str = "health_reports";
 /// The maximum number of services in a cluster. If all fail, they cause 33 writes per second at the default interval.
 pub const SERVICES_MAX: usize = 1_000;
 
-/// The latest result of one node.
+/// The latest result of one node's health checks of a service, with the state of its circuit breaker, as the node
+/// publishes it in the service's document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Report {
     /// Higher than the number of every report that the writer knew.
     pub n: u64,
-    /// See `subject_of`.
+    /// A hash of the check and the owner to which this report applies. See `subject_of`.
     pub subject: u32,
     pub at_ms: u64,
     pub took_ms: u64,
@@ -42,7 +44,8 @@ pub(super) struct Report {
     pub is_new: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_recovery: bool,
-    /// The writer reports only changes. So the report holds while the writer is at work.
+    /// True for a *standing* report. Its writer reports only changes, so the report stays valid while that process
+    /// runs, can be reached and can write.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stands: bool,
 }
@@ -58,7 +61,8 @@ impl Report {
     }
 }
 
-/// The definition of a service, and the reports that belong to this definition.
+/// The parsed document of a service: its definition, and each node's latest report of its health check. Reports about
+/// an earlier check or owner are left out.
 #[derive(Debug)]
 pub(super) struct Record {
     pub address: Address,
@@ -128,7 +132,7 @@ impl Record {
         self.reports.get(me).map(|(report, _)| *report)
     }
 
-    /// The edit that lets the standing report of this process age like any other.
+    /// The edit that retracts the standing report of this process, so that the report becomes stale with age.
     pub fn retract(&self, replica: &Replica) -> Option<Edit> {
         let value = json!(Report { stands: false, ..self.own_standing(replica)? });
         Some(Edit::SetKey { field: REPORTS.into(), key: replica.config().name.clone(), value })

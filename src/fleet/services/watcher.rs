@@ -1,4 +1,5 @@
-//! One service, as one node sees it. The watcher decides when the node checks the service, and which failures count.
+//! Decides for one service whether this node runs its health check, and which failures count. The service's *owner*
+//! normally checks it, and a *standby* takes over when the owner's reports stop.
 //!
 //! A node cannot tell a dead service from a service behind a network partition. Two rules keep the node from opening
 //! the breaker of a healthy service:
@@ -20,6 +21,7 @@ use super::scheduler::Checked;
 use super::spec::{precedence, subject_of};
 use super::status::{Health, Record, Report};
 
+/// This node's state for one service: the service's document, the timer for a takeover, and the duty to check it.
 #[derive(Debug)]
 pub(super) struct Watcher {
     pub record: Record,
@@ -31,7 +33,8 @@ pub(super) struct Watcher {
     pub duty: Option<Duty>,
 }
 
-/// A period in which this node checks the service.
+/// The state that this node keeps while it is responsible for checking a service, as its owner or as a standby that has
+/// taken over: the breaker, the last report, and the work that the monitor must still start.
 #[derive(Debug)]
 pub(super) struct Duty {
     /// The scheduler does not know this duty yet. A check that ends meanwhile belongs to an earlier duty.
@@ -107,7 +110,7 @@ impl Watcher {
         });
     }
 
-    /// A report that stands counts as if it arrived all the time.
+    /// Treats each standing report of another node like a heartbeat that keeps arriving while its writer is at work.
     fn follow_standing(&mut self, replica: &Replica, now: Now) {
         let (record, me) = (&self.record, &replica.config().name);
         let own_rank = self.duty.as_ref().filter(|_| !record.spec.is_owner(me)).map(|it| record.rank(me, it.health));

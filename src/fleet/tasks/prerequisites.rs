@@ -1,4 +1,5 @@
-//! Tasks that wait for other tasks.
+//! Dependencies between tasks. A task can name *prerequisites*: other tasks that must be done before a worker can claim
+//! it.
 //!
 //! A done task never changes again, so a node needs no quorum to know that a prerequisite is done. The retention keeps
 //! a prerequisite until all tasks that wait for it are done. The voters cannot know of a task that is created while
@@ -25,7 +26,8 @@ const ARRIVAL_WAIT: Duration = Duration::from_secs(2);
 /// A new task copies results up to this size, which is that of one large result.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
-/// What a claim gets from the prerequisites of its task.
+/// What the worker that claims a task gets from the task's prerequisites: their results, and the writes that it must be
+/// able to read. Also lists the prerequisites that still block the task.
 #[derive(Debug, Default)]
 pub(super) struct Inputs {
     pub results: BTreeMap<String, Json>,
@@ -113,7 +115,8 @@ impl<H: Host> Tasks<H> {
     }
 }
 
-/// What a task means for the tasks that wait for it.
+/// The state of a prerequisite, as the tasks that wait for it see it: it is done, it can still be done, or it is stuck
+/// until somebody intervenes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outlook {
     Done,
@@ -123,7 +126,8 @@ pub(super) enum Outlook {
     Stuck,
 }
 
-/// Counts the prerequisites that a task waits for.
+/// Counts the prerequisites of one task that are not done, and how many of those are stuck. The task is blocked while
+/// `undone` is above 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Awaited {
     pub undone: u32,
@@ -142,10 +146,11 @@ impl Awaited {
     }
 }
 
-/// The prerequisites of one task. The value is false if the task has a copy of the result, and so does not wait.
+/// The edges of one task in the dependency graph, by the id of the task at the other end. The value is false if the
+/// dependent task has a copy of the prerequisite's result, and so does not wait for it.
 pub(super) type Edges = BTreeMap<Arc<str>, bool>;
 
-/// Links each task that is not done with its prerequisites, in both directions.
+/// The dependency graph of the tasks. It links each task that is not done with its prerequisites, in both directions.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
     prerequisites: BTreeMap<Arc<str>, Edges>,
@@ -162,7 +167,7 @@ impl Graph {
         self.prerequisites.get(id).map_or(edges.is_empty(), |own| own == edges)
     }
 
-    /// Returns the old and the new prerequisites.
+    /// Replaces the prerequisites of a task. Returns the old and the new ones.
     pub fn replace(&mut self, id: &str, edges: Edges) -> Vec<Arc<str>> {
         let (key, old) = (Arc::<str>::from(id), self.prerequisites.remove(id).unwrap_or_default());
         for other in old.keys() {

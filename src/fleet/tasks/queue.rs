@@ -21,7 +21,7 @@ const LOST_MAX: usize = 64;
 /// A waiting request checks again after this time, even without a change.
 const LOOK: Duration = Duration::from_millis(400);
 
-/// A task queue of the cluster.
+/// A handle to one named task queue of the cluster, from which workers claim the next task that is ready.
 #[derive(Clone, Debug)]
 pub struct Queue<H> {
     /// The real or simulated node that runs the operations.

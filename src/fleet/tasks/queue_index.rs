@@ -1,5 +1,5 @@
-//! An in-memory index of the tasks of each queue. It follows the changes of documents. So claims, counts and lists
-//! read no more tasks than they return.
+//! An in-memory index of the tasks of each queue, which is updated from the changes of their documents. So claims,
+//! counts and lists read no more tasks than they return.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use super::working::read;
 use super::{Blocker, COLLECTION, Task, TaskState, is_task};
 use crate::host::{FellBehind, Host, fields};
 
-/// The number of tasks in each state.
+/// The depth of a queue: the number of its tasks in each state.
 pub type Depth = BTreeMap<TaskState, u64>;
 
 /// The time for which a queue counts as contended after this node lost a task to another node.
@@ -25,7 +25,7 @@ const CONTENDED_MS: u64 = 500;
 /// node claims at the same time.
 const CLAIM_STRIDE: usize = 4;
 
-/// Selects tasks. The default selects all.
+/// The conditions by which a list selects tasks. The default selects all.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TaskFilter<'a> {
     /// Only tasks of this queue.
@@ -38,7 +38,8 @@ pub struct TaskFilter<'a> {
     pub prefix: &'a str,
 }
 
-/// What a queue contains, and whether it moves.
+/// Statistics of one task queue: how many tasks it has in each state, how long they have waited, and when a worker last
+/// made progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueueActivity {
     /// The name of the queue.
@@ -55,7 +56,8 @@ pub struct QueueActivity {
     pub idle_ms: Option<u64>,
 }
 
-/// The index uses about 400 bytes of memory for each task.
+/// A node's in-memory index of all tasks, by queue, state, priority and worker. It finds the next task to claim, and
+/// answers counts and lists, without a scan of the documents. It uses about 400 bytes of memory for each task.
 #[derive(Debug, Default)]
 pub struct QueueIndex {
     /// The last change that the index contains. `None` before the first call of `look`.
@@ -67,7 +69,7 @@ pub struct QueueIndex {
     busy: BTreeSet<String>,
     /// Pending tasks that somebody asked to cancel.
     unwanted: BTreeSet<String>,
-    /// Tasks whose documents show the decisions about a deleted task.
+    /// Tasks that reuse the id of a deleted task, and whose documents still show the decisions about that task.
     with_leftovers: BTreeSet<String>,
     /// Tasks that are held by a worker.
     held: BTreeSet<String>,
@@ -75,7 +77,8 @@ pub struct QueueIndex {
     held_by: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// The indexed data of a task.
+/// The summary that the [`QueueIndex`] keeps of one task: just enough to order, count and select it without reading its
+/// document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Brief {
     queue: String,
@@ -94,10 +97,12 @@ struct Brief {
     is_expired: bool,
 }
 
-/// Higher priorities come first, then older tasks.
-/// The first time is limited by the arrival of the task. The second time is from the clock of its writer.
+/// The sort key of a task in its queue: higher priorities come first, then older tasks. Both times are the time of the
+/// task's creation. The first is capped at the time when the task arrived here, because its creator's clock may be
+/// ahead. The second is uncapped, and breaks ties.
 type Place = (Reverse<i64>, (u64, u64));
 
+/// The part of the index for one queue: the ids of its tasks, sorted in several ways.
 #[derive(Debug, Default)]
 struct IndexedQueue {
     /// The ids in each state. No set is empty.
@@ -201,7 +206,8 @@ impl QueueIndex {
     /// Stores a task with its prerequisites, and tells the tasks that wait for it.
     fn update(&mut self, id: &str, mut brief: Option<Brief>, edges: Edges) {
         if !self.graph.has_edges(id, &edges) {
-            // A missing task is stuck, and so is all that waits for it. If the new edges close a circle, it stays so.
+            // A missing task is stuck, and so is every task that waits for it. So the task is removed first: if the new
+            // edges close a circle, the tasks of that circle then stay stuck.
             if !edges.is_empty() && self.tasks.contains_key(id) {
                 self.update(id, None, Edges::new());
             }
@@ -363,7 +369,7 @@ impl QueueIndex {
         })
     }
 
-    /// Tasks whose documents show the decisions about a deleted task.
+    /// Tasks that reuse the id of a deleted task, and whose documents still show the decisions about that task.
     pub fn with_leftovers(&self) -> impl Iterator<Item = &str> {
         self.with_leftovers.iter().map(String::as_str)
     }

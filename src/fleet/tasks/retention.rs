@@ -1,7 +1,8 @@
 //! How long a queue keeps its finished tasks, and how they are deleted. The settings are in the document `queues/NAME`.
 //!
-//! A member that was away cannot run a deleted task again. Either the voters still have its last state, or their freed
-//! clock makes the member catch up first.
+//! A member that was away cannot run a deleted task again. Either the voters still have the task's last state, or they
+//! have freed it. In that case, the member must first catch up to their *freed clock*, which covers the documents of
+//! everything that they have freed.
 
 use std::ops::RangeInclusive;
 
@@ -46,8 +47,8 @@ pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TaskEr
     // With a time in the future, each new task with this id would count as finished.
     let now_ms = tasks.host.look(|replica| plausible_ms(replica, tasks.host.now()));
     let (host, address, decision) = (&tasks.host, address(&task.id)?, task::expire(task, now_ms)?);
-    // Somebody may retry a task that is not done at this moment. And while the voters remember a task, a new task with its id
-    // would count as finished. In a busy queue, most tasks are long forgotten and need no decision.
+    // Somebody may retry a task that is not done at this moment. And while the voters remember a task, a new task with
+    // its id would count as finished. In a busy queue, most tasks are long forgotten and need no decision.
     let may_be_retried = task.state != TaskState::Done;
     if may_be_retried || host.look(|replica| replica.ballots().remembers(address.as_str())) {
         decide(host, host.draw(), &address, &decision).await?;

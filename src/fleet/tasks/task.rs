@@ -7,7 +7,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::{ERROR_MAX, FROM_MS, TaskError, TaskState, check_worker};
 
-/// The outcome that a worker reports for its attempt.
+/// The outcome that a worker reports for its attempt to run a task.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Ended {
     /// The work succeeded.
@@ -142,7 +142,7 @@ pub(super) fn expire(task: &Task, now_ms: u64) -> Result<Decision, TaskError> {
     Ok(decision)
 }
 
-/// Removes these decisions.
+/// Removes the decided fields that a deleted task with the same id has left in the document of this task.
 pub(super) fn clear_leftovers(task: &Task) -> Decision {
     if task.has_leftovers() { becomes(task, TaskState::Pending, []) } else { Decision::default() }
 }

@@ -28,7 +28,8 @@ pub struct Tasks<H> {
     pub host: H,
 }
 
-/// A claimed task. Send the token with each write to an external resource. The resource must refuse lower tokens.
+/// A task that a worker has claimed, with its lease and its fencing token. Send the token with each write to an
+/// external resource. The resource must refuse lower tokens.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Claim<T> {
     /// The task after the claim.
@@ -41,7 +42,8 @@ pub struct Claim<T> {
     pub grant: Grant<T>,
 }
 
-/// The renewed lease of a task.
+/// The result of renewing the lease of a claimed task. It also tells the worker whether somebody wants the task
+/// cancelled.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Renewed<T> {
     /// The fencing token, and the time for which it is valid.
@@ -156,8 +158,8 @@ impl<H: Host> Tasks<H> {
         grant.clock.merge(&task.ended_clock);
         grant.clock.merge(&self.inputs(&task).writes);
         let grant = handover::receive(&self.host, grant, lease).await;
-        // A decision can take seconds, and the worker may have been drained meanwhile. And only now is this node sure to
-        // see the prerequisites that the task's creator saw, and not older tasks with their ids.
+        // A decision can take seconds, and the worker may have been drained meanwhile. And only now is this node sure
+        // to see the prerequisites that the task's creator saw, and not older tasks with their ids.
         let inputs = self.inputs(&task);
         let refusal = match self.host.look(|replica| check_takes_work(replica, worker)) {
             Err(withheld) => withheld.into(),

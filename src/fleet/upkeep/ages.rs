@@ -1,9 +1,9 @@
 //! Remembers the age of ops across restarts, without a wall clock. Otherwise a long time to live would never end in a
 //! cluster that is restarted regularly.
 //!
-//! The node adds up its running time. At intervals, it saves a *note*: its vector clock and this running time. An op is
-//! at least as old as the first note that covers it. This stays true if the file is old or was copied from another
-//! node.
+//! The node adds up its running time over all its incarnations. At intervals, it saves a *note*: its vector clock and
+//! this running time. An op is at least as old as the first note that covers it. This stays true if the file is old or
+//! was copied from another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -31,17 +31,19 @@ const NOTE_FIRST: Duration = Duration::from_millis(500);
 /// notes after a year.
 const PART: u64 = 8;
 
-/// The notes of a node.
+/// Gives a lower bound for the age of any write, across restarts and without a wall clock. For that, it keeps *notes*
+/// of how far this node's vector clock had come at points of its total running time. Times to live and retentions are
+/// measured with it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Ages {
-    /// The running time of all earlier starts.
+    /// The running time of all earlier incarnations.
     earlier_ms: u64,
     /// For each replica: a seq, and the total running time at which this node had it. The oldest comes first.
     notes: BTreeMap<String, Vec<(u64, u64)>>,
-    /// The monotonic time from which this start counts, in ms.
+    /// The monotonic time from which this incarnation counts, in ms.
     #[serde(skip)]
     started_ms: u64,
-    /// The clock at the last note of this start, and the replicas that have notes.
+    /// The clock at the last note of this incarnation, and the replicas that have notes.
     #[serde(skip)]
     noted: (Clock, BTreeSet<Slot>),
 }
@@ -78,7 +80,7 @@ pub(super) async fn keep_notes<H: UpkeepHost>(host: H) {
 }
 
 impl Ages {
-    /// Reads what an earlier start has saved. Missing or damaged notes only delay deletions.
+    /// Reads what an earlier incarnation has saved. Missing or damaged notes only delay deletions.
     pub fn decode(bytes: Option<Vec<u8>>, now: Now) -> Self {
         let parse = |bytes: Vec<u8>| {
             let (body, sum) = bytes.split_last_chunk()?;
@@ -139,7 +141,8 @@ impl Ages {
     }
 }
 
-/// The ops of a dropped note get the time of the next note, so they look younger.
+/// Drops old notes that lie close to their neighbours. The ops of a dropped note get the time of the next note, so they
+/// look younger.
 fn thin(notes: &mut Vec<(u64, u64)>, total_ms: u64) {
     let mut n = 1;
     while let Some([(_, before_ms), _, (_, next_ms)]) = notes.get(n - 1..n + 2) {

@@ -1,4 +1,5 @@
-//! The periodic work on the capacity of all workers: see [`Capacities::maintain`].
+//! The background task that maintains the capacity of all workers. It takes back the shares of dead replicas, gives
+//! back this node's unused shares, and releases reservations that nobody needs. See [`Capacities::maintain`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -66,7 +67,8 @@ async fn maintain_one<H: UpkeepHost>(capacities: &Capacities<H>, worker: &str) -
     Vms::on(capacities.host.clone()).leave_unused_room(&capacity).await
 }
 
-/// False while the periodic work leaves out its decisions.
+/// True if this node reaches a quorum and is up to date. Otherwise the periodic work skips the steps that need a
+/// decision.
 fn may_decide<H: UpkeepHost>(host: &H) -> bool {
     host.look(|replica: &Replica| {
         let membership = replica.membership();

@@ -1,10 +1,11 @@
-//! Frees the memory of expired documents, once no renewal can arrive anymore.
+//! The garbage collection of documents whose time to live has ended. An expiry *mark* only hides such a document,
+//! because a concurrent renewal must still win. This task frees its memory once no renewal can arrive anymore.
 //!
-//! The node counts *rounds*. A round begins with the clean-up clock, whose ops all members have. It ends when every
-//! member has sent its clock, and this node has all ops of these clocks. So whatever a member wrote before it had a mark
-//! has arrived by then. A second round allows for a member whose wall clock is ahead. A round does not wait for those
-//! who join after its start, because in a fleet whose hosts come and go, there is always one that has just ended.
-//! For the same reason, marks wait in their second round only for the members of the first.
+//! To know when that is, the node counts *rounds*. A round begins with the clean-up clock, whose ops all members have.
+//! It ends when every member has sent its clock, and this node has all ops of these clocks. So whatever a member wrote
+//! before it received a mark has arrived by then. A second round allows for a member whose wall clock is ahead. A round
+//! does not wait for members that join after its start, because in a fleet whose hosts come and go, there is always one
+//! that has just ended. For the same reason, marks wait in their second round only for the members of the first.
 //!
 //! The rounds go on without the members that are *absent*: those that the voters count as away, and those that have
 //! expired and may return. What such a member may still change stays until it is back, or is removed. There is one
@@ -45,7 +46,8 @@ pub(super) async fn clean_up<H: UpkeepHost>(host: H) {
     }
 }
 
-/// The state of the task that frees expired documents and leftovers.
+/// The state of the background task that frees expired documents, and the hidden cells that deletions leave behind. It
+/// counts rounds in which this node hears from all members, to know when no concurrent write can arrive anymore.
 #[derive(Debug, Default)]
 pub struct Cleanup {
     round: Option<Round>,
@@ -53,13 +55,14 @@ pub struct Cleanup {
     highest: Clock,
     /// The clean-up clock at the start of each finished round, the newest first.
     finished: VecDeque<Clock>,
-    /// Set while a sweep is under way.
+    /// The name after which the sweep of expired documents continues. Set while that sweep is under way.
     after: Option<String>,
     absent: Absent,
     leftovers: Sweep,
 }
 
-/// The time, the clean-up clock and the members at the start of a round.
+/// One round of the garbage collection, in which this node waits until it has heard from every member and has their
+/// writes. It records the time, the members and the clean-up clock (the ops that all members have) at its start.
 #[derive(Debug)]
 struct Round {
     start: HybridTime,
@@ -83,18 +86,21 @@ impl Round {
     }
 }
 
+/// The members for which the rounds do not wait, because they are away or have expired. What they may still change must
+/// not be freed.
 #[derive(Debug, Default)]
 struct Absent {
     /// The members that are away. Each knows no op outside its clock.
     away: BTreeMap<NodeId, Clock>,
-    /// These, and the expired members that may return.
+    /// The members in `away`, and the expired members that may return.
     all: BTreeSet<NodeId>,
     of_counters: AbsentMembers,
     /// Rises with each change of `all`.
     changes: u64,
-    /// The counts of the members when `all` was made. There can be many expired ones, so most steps must not visit them.
+    /// The counts of the members when `all` was made. There can be many expired ones, so most steps must not visit
+    /// them.
     made_for: [u64; 3],
-    /// True if one of them is permanent.
+    /// True if a member in `all` is permanent.
     has_permanent: bool,
 }
 

@@ -1,8 +1,9 @@
-//! Removes what departed members have left behind: the instances of a member without an heir, and the worker and the
-//! capacity of an ephemeral one.
+//! Removes the documents that former members have left behind. The service instances of a member go unless a
+//! replacement host may inherit them. The worker and the capacity go if the member was *ephemeral*: a short-lived host
+//! that the cluster forgets some time after it is gone.
 //!
-//! An ephemeral host that has only expired may be back in a minute, and is then the same host. So its worker, with its
-//! drain, and its capacity stay hidden until it is forgotten, unless a new host needs the name.
+//! An ephemeral host that has only expired may be back in a minute, and is then the same host. So its worker, including
+//! any drain, and its capacity are only hidden until the member is forgotten, unless a new host needs the name.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -62,7 +63,7 @@ async fn sweep_all<H: UpkeepHost>(host: &H) -> bool {
             is_clean.fetch_and(step.selected.is_empty(), Ordering::Relaxed);
             step
         };
-        // After an expiry mark, the next host with this name would bring the old fields back.
+        // Delete outright. After an expiry mark, the next host with this name would bring the old fields back.
         sweep(host, select, delete).await;
         if !is_clean.into_inner() {
             return false;

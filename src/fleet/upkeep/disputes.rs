@@ -1,8 +1,9 @@
-//! Removes what knowledge no longer needs: conflicts without an effect, replacements whose decision was taken back, and
-//! the vectors of deleted observations.
+//! The garbage collection of the agents' shared knowledge. It removes conflicts between statements that have no effect
+//! any more, merged statements (*replacements*) whose decision was taken back, and the embedding vectors of deleted
+//! observations.
 //!
-//! The task follows the changes with a copy of its own, because the node's copy is locked during each search.
-//! The copy has only the statements that a conflict or a vector names.
+//! The task keeps its own copy of the conflicts and statements, because the node's copy is locked during each search.
+//! This copy has only the statements that a conflict or a vector names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +30,7 @@ const GRACE_MS: u64 = 600_000;
 const STEP_MAX: Duration = Duration::from_millis(5);
 /// The time until work that could not start is tried again.
 const RETRY: Duration = Duration::from_millis(250);
-/// The same for a write that was refused.
+/// The time until a write that was refused is tried again.
 const REFUSED_RETRY: Duration = Duration::from_secs(30);
 /// The longest sleep while nothing changes.
 const WAIT_MAX: Duration = Duration::from_secs(86_400);
@@ -44,6 +45,7 @@ pub(super) async fn remove_needless<H: UpkeepHost>(host: H) {
     }
 }
 
+/// The task's own copy of the conflicts, the vectors and their statements, with the checks that are due.
 struct Follower<H: UpkeepHost> {
     host: H,
     /// The position in the changes of the host.
@@ -92,7 +94,8 @@ impl<H: UpkeepHost> Follower<H> {
         true
     }
 
-    /// Another member may have done the work during a freeze. And a new policy changes the conflicts in portions.
+    /// False while this node cannot write, or may be outdated. After a freeze, another member may have done the work.
+    /// And a new policy changes the conflicts in portions, so some of them may not show it yet.
     fn may_remove(&self) -> bool {
         let now = self.host.now();
         self.host.takes_writes()

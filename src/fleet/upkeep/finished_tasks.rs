@@ -1,5 +1,5 @@
-//! Deletes finished tasks after the retention of their queue. As with a time to live, only the time counts for which
-//! this node has held the write. So a wrong wall clock cannot cause a deletion.
+//! Deletes finished tasks after the retention of their queue. As with a time to live, the node counts only the time for
+//! which it has held the write that finished the task. So a wrong wall clock cannot cause a deletion.
 
 use std::time::Duration;
 

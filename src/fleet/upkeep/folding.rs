@@ -1,9 +1,12 @@
-//! Folds the counter shares of forgotten members, once they are [`Final`].
+//! Keeps counters small in a cluster whose hosts come and go. A counter has one *share* for each writer. This task
+//! *folds* the shares of forgotten members, which can never return, into one entry. It may do so only once these shares
+//! are final.
 //!
-//! A mark does not make a share final: a member that was cut off together with the forgotten node may hold a later
-//! one, or may have reset the counter without knowing the last. So the first voter waits until each member has reported
-//! that it has the voter's clock, and until the voter has all that the member had by then. If that has brought no
-//! further op of a forgotten node, everybody has seen the same shares, and nobody can get another one.
+//! The *mark* that names a member as forgotten does not make its share final. A member that was cut off together with
+//! the forgotten node may hold a later share, or may have reset the counter without knowing the last one. So the first
+//! voter waits until each member has reported that it has the voter's clock, and until the voter has all that the
+//! member had by then. If that has brought no further op of a forgotten node, everybody has seen the same shares, and
+//! nobody can get another one.
 //!
 //! An expired member is awaited too, until it returns or is forgotten. In a fleet whose hosts come and go, that takes a
 //! day, so the wait continues after a restart.
@@ -29,17 +32,19 @@ const PAUSE: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(60
 /// One look at the replica finds the documents of this many ops.
 const OPS_AT_ONCE: u64 = 16_384;
 
-/// The wait for the members.
+/// The progress of the wait that precedes a fold of counters: which forgotten nodes the fold covers, and which members
+/// must still confirm that they have the same ops. It is saved, because the wait can outlast a restart.
 #[derive(Debug, Serialize, Deserialize)]
 struct Wait {
-    /// The last mark at its start.
+    /// The number of the last mark of forgotten nodes when the wait began.
     last: u64,
     /// The number of ops of the nodes up to that mark.
     ops: u64,
     awaited: BTreeSet<NodeId>,
 }
 
-/// The rows of forgotten nodes whose documents this process has folded, and the number of their ops.
+/// How far this process has folded the counters: the vector clock of the forgotten nodes whose shares it has folded,
+/// and the total number of their ops.
 #[derive(Debug, Default)]
 struct Folded {
     clock: Clock,

@@ -1,5 +1,5 @@
-//! Deletes the records of old idempotency keys. Every node reads all records in small steps, so no record depends on the
-//! node that wrote it.
+//! Deletes the records of old idempotency keys. Every node reads all records in small steps, so no record depends on
+//! the node that wrote it.
 //!
 //! A record that is deleted too early lets a repeat count twice. A record that is deleted too late only takes memory.
 //! So a node deletes a record only in these cases:

@@ -1,8 +1,10 @@
-//! Frees cells that readers do not see.
+//! Frees two kinds of cells that readers do not see, once they are no longer needed.
 //!
-//! - The [leftovers] of a deletion stay for `Limits::leftovers_ms`. So does their conflict.
-//! - A record of removed increments is needed until each concurrent write has arrived. The rounds of the
-//!   [cleanup](super::cleanup) show this. If an absent member may have made such a write, the record waits for it.
+//! - The [leftovers] of a deletion are the edits that were concurrent with it, and lost. They stay for
+//!   `Limits::leftovers_ms`, and so does their conflict.
+//! - The removal of a counter leaves a record of the removed increments, which is needed until each concurrent write
+//!   has arrived. The rounds of the [cleanup](super::cleanup) show when that is. If an absent member may have made such
+//!   a write, the record waits for that member.
 //!
 //! The retention counts the running time of this node, so a wrong wall clock cannot end it.
 
@@ -27,7 +29,8 @@ fn pause_ms(replica: &Replica) -> u64 {
     replica.config().limits.leftovers_ms / (7 * 24)
 }
 
-/// The findings of the rounds of the cleanup.
+/// What the sweep of leftovers needs to know from the [cleanup](super::cleanup), which hears from all members in
+/// rounds: which ops are so old that no concurrent write can still arrive, and which members were absent.
 pub(super) struct Rounds<'a> {
     /// A round has just ended.
     pub has_ended: bool,
@@ -40,9 +43,10 @@ pub(super) struct Rounds<'a> {
     pub old: Option<Clock>,
 }
 
+/// The progress of the sweep that frees leftovers, and what decides when the next one starts.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
-    /// Set while a sweep is under way.
+    /// The name after which the sweep continues. Set while a sweep is under way.
     after: Option<String>,
     /// The start of the last sweep, in ms.
     started_ms: u64,
@@ -94,6 +98,7 @@ impl Sweep {
     }
 }
 
+/// The inputs from which one step of the sweep decides which cells to free.
 struct Rules<'a> {
     ages: &'a Ages,
     rounds: &'a Rounds<'a>,

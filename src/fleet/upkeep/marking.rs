@@ -31,7 +31,8 @@ const TURN_MS: u64 = 5_000;
 /// waits, so that the node reads them first.
 const STALL: Duration = Duration::from_secs(2);
 
-/// The progress of the sweep through one collection.
+/// The progress of the search for expired documents in one collection: where it continues, when its next step is due,
+/// and the pause between two passes.
 struct Sweep<T> {
     pause: Duration,
     after: Option<String>,

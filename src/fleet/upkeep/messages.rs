@@ -1,4 +1,5 @@
-//! Removes expired messages. Reads already skip them. Nobody renews a message, so it needs no expiry mark.
+//! The background task that deletes the messages whose time to live has ended. Reads already skip them. Unlike other
+//! expiring documents, a message is never renewed, so it is deleted at once, without an expiry mark.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! The background tasks that decide what is deleted, freed, expired or taken over. A node and the simulator both run
-//! [all of them](tasks), so each rule meets the others there before it does on a real host.
+//! The *upkeep*: the background tasks that delete, free, expire or take over replicated data. A node and the simulator
+//! both run [all of them](tasks), so faults in the interplay of two tasks show in the simulator before they do on a
+//! real host.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -52,7 +53,8 @@ use crate::host::{Host, by, locked};
 use crate::presence::Contacts;
 use crate::write::WriteError;
 
-/// What the tasks need from their node, beyond what a workflow needs.
+/// What the background tasks of the upkeep need from their node, beyond [`Host`]: changes of the members, a way to
+/// remove documents, and a little local storage. A real node and the simulator both implement it.
 pub trait UpkeepHost: Host {
     /// The tables that the tasks share with each other, and with requests.
     fn tables(&self) -> &Tables;
@@ -104,14 +106,15 @@ pub trait UpkeepHost: Host {
         remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), EngineError>,
     ) -> Result<(), WriteError>;
 
-    /// What an earlier start has saved. `None` if there is nothing, or if it cannot be read.
+    /// What an earlier incarnation has saved. `None` if there is nothing, or if it cannot be read.
     fn load(&self, note: Note) -> Option<Vec<u8>>;
 
     /// Replaces a note, and returns the cause of a failure. A node without a data directory saves nothing.
     fn save(&self, note: Note, bytes: Vec<u8>) -> impl Future<Output = Result<(), String>> + Send;
 }
 
-/// What a task keeps across restarts, outside the replicated data.
+/// Names a piece of state that an upkeep task saves in the node's data directory, so that it survives a restart. This
+/// state is not replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Note {
     /// See [`Ages`].
@@ -122,7 +125,8 @@ pub enum Note {
     Folding,
 }
 
-/// The tables of one process.
+/// The in-memory state that the upkeep tasks of one process share with each other and with requests: the latest
+/// heartbeats, and the ages of writes.
 #[derive(Debug, Default)]
 pub struct Tables {
     /// The last heartbeats of workers and agents.
@@ -137,7 +141,8 @@ impl Tables {
     }
 }
 
-/// The parts and the settings of a node that the tasks work on.
+/// The arguments with which [`tasks`] starts the upkeep: the parts and settings of a node that an [`UpkeepHost`] does
+/// not provide.
 pub struct Parts<H> {
     /// The node's cache.
     pub cache: Cache<H>,
@@ -153,7 +158,8 @@ impl<H> std::fmt::Debug for Parts<H> {
     }
 }
 
-/// All tasks, with their names. They never end. Drop them when the node stops: that is safe at any point, as a crash is.
+/// All tasks, with their names. They never end. Drop them when the node stops: that is safe at any point, as a crash
+/// is.
 pub fn tasks<H: UpkeepHost>(host: &H, parts: Parts<H>) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
     let host = || host.clone();
     vec![
@@ -178,7 +184,8 @@ pub fn tasks<H: UpkeepHost>(host: &H, parts: Parts<H>) -> Vec<(&'static str, Box
     ]
 }
 
-/// An expired entry is never returned, so this task only decides when its memory is freed.
+/// Frees the expired entries of the cache. An expired entry is never returned, so this task only decides when its
+/// memory is freed.
 async fn sweep_cache<H: UpkeepHost>(cache: Cache<H>) {
     const EVERY: Duration = Duration::from_secs(2);
     let host = &cache.host;

@@ -1,5 +1,5 @@
-//! Deletes old partition reports, and old notes about conflicts that have ended. Their writers cannot do that, because
-//! most of them are gone by then.
+//! Deletes old reports of network partitions, and old *notes*, which record how a conflict was decided or escalated,
+//! once their conflict has ended. The nodes that wrote them cannot do that, because most of them are gone by then.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -51,8 +51,8 @@ async fn sweep_one<H: UpkeepHost>(host: &H, collection: &str) -> bool {
     has_ended.into_inner() && !has_found.into_inner()
 }
 
-/// True if the retention of a record has ended. The note of a listed conflict stays, because an escalation in it decides
-/// what readers see.
+/// True if the retention of a record has ended. The note of a listed conflict stays, because an escalation in it
+/// decides what readers see.
 pub fn is_old(replica: &Replica, ages: &Ages, name: &str, record: &Document, now: Now) -> bool {
     let (kept_ms, conflicts) = (replica.config().limits.departed_ms, replica.conflicts());
     let Some((NOTES, id)) = name.split_once('/') else { return ages.of(replica, record, FIELD, now) >= Some(kept_ms) };

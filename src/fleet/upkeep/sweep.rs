@@ -16,7 +16,8 @@ const BYTES_AT_ONCE: usize = 256 << 10;
 /// The time between two steps. So a sweep reads 6,400 documents in a second, and a million in three minutes.
 pub(super) const STEP_EVERY: Duration = Duration::from_millis(20);
 
-/// The result of reading the documents of one step.
+/// The result of one step of a *sweep*, which scans documents in small batches: the documents that it has selected for
+/// removal, and where the next step continues.
 #[derive(Debug, Default)]
 pub struct Step {
     /// The documents to remove.
@@ -26,7 +27,7 @@ pub struct Step {
 }
 
 impl Step {
-    /// Reads the first of these documents.
+    /// Reads as many of these documents as one step allows, and selects among them.
     pub fn over<'a>(
         documents: impl Iterator<Item = (&'a Arc<str>, &'a Document)>,
         is_selected: impl Fn(&str, &Document) -> bool,
@@ -115,8 +116,8 @@ pub fn turn(replica: &Replica) -> u64 {
     earlier.filter(|member| replica.membership().liveness(member) != Liveness::Down).count() as u64
 }
 
-/// True for the live voter with the lowest id. Waits of hours or days need such a node, because each node counts them
-/// itself, and the member with the lowest id may be a host that lives for an hour.
+/// True if this node is the live voter with the lowest id. Work that waits for hours or days is left to this voter,
+/// because each node measures the wait itself, and the member with the lowest id may be a host that lives for an hour.
 pub(super) fn is_first_voter(replica: &Replica) -> bool {
     let voters = replica.ballots().voters().into_iter().flat_map(|voters| &voters.set).map(|voter| voter.node);
     voters.filter(|node| replica.membership().liveness(node) == Liveness::Alive).min() == Some(replica.id().node)

@@ -1,7 +1,7 @@
-//! Lets the tasks sleep while they have no work.
+//! Lets the background tasks of the upkeep sleep while they have no work.
 //!
 //! A node runs on every host, and waking a thread costs more than most checks. So a task waits for the event that gives
-//! it work. The timers that remain fire together.
+//! it work, instead of polling. The timers that remain are aligned, so that they fire together.
 
 use std::future::pending;
 use std::time::Duration;

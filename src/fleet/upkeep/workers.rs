@@ -1,4 +1,6 @@
-//! Keeps the list of workers true. See [`presence`](crate::presence) for how a worker counts as alive.
+//! The background tasks that keep the list of workers up to date. They report this host as a worker, record when a
+//! worker or an agent stops sending heartbeats, and remove unregistered workers that stay silent. See
+//! [`presence`](crate::presence) for how a worker counts as alive.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,7 +35,8 @@ const SWEEP_EVERY: Duration = Duration::from_secs(5);
 /// The number of reports that wait for the removal of an earlier worker.
 const REMOVAL_WAITS_MAX: usize = 8;
 
-/// The hardware of a node.
+/// The source of the measurements that a node reports about its host, such as its CPU load and its memory. A real node
+/// asks the operating system, and the simulator invents them.
 pub trait Machine: Send {
     /// The current values of [`HOST_METRICS`](crate::workers::HOST_METRICS), as far as the machine provides them.
     fn measure(&mut self) -> impl Future<Output = Vec<(&'static str, Json)>> + Send;

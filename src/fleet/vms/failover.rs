@@ -1,7 +1,9 @@
-//! Lets a VM outlive the quorum, and keeps it on its host.
+//! Switches a VM between automatic and manual failover. Manual failover lets a VM keep running on its host when the
+//! cluster has lost its quorum.
 //!
-//! With manual failover, nobody takes the VM from its host. So the supervisor needs no lease, and keeps the VM running
-//! while it cannot renew. Each change of the mode happens in the order that is safe:
+//! With manual failover, nobody takes the VM from its host. So the *supervisor*, the program that runs the VM there,
+//! needs no lease, and keeps the VM running while it cannot renew. Each change of the mode happens in the order that is
+//! safe:
 //!
 //! - **To manual.** The voters decide first. The supervisor learns it from its grant or from a renewal, and only then
 //!   ignores its lease.
@@ -119,7 +121,8 @@ impl<H: Host> Vms<H> {
     }
 }
 
-/// Renews the lease of a VM for its supervisor, and follows its mode.
+/// Renews the lease of a VM for the program that supervises it. Each renewal also picks up changes of the failover
+/// mode, which decides whether the VM must stop when its lease runs out.
 #[derive(Debug)]
 pub struct VmRenewer<H> {
     vms: Vms<H>,

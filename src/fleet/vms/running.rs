@@ -23,7 +23,7 @@ use crate::write::{WriteError, check_fence};
 
 /// The interval at which a waiting request reads the local document of the VM.
 const LOOK: Duration = Duration::from_millis(100);
-/// The interval at which it asks the voters, while that document names the same host.
+/// The interval at which a waiting request asks the voters, while the VM's document names the same host.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// The maximum time that a request waits for a VM.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -31,10 +31,12 @@ pub const WAIT_MAX: Duration = Duration::from_secs(600);
 pub(super) const ORDER_ATTEMPTS_MAX: usize = 4;
 /// The field with the worker whose standby must answer, until it has.
 const STANDBY_CALL: &str = "standby_call";
-/// A standby reads its VM twice a second. After a run of its own, it pauses for a second.
+/// The longest wait for the answer of a standby. A standby reads its VM twice a second, but after a run of its own, it
+/// pauses for a second.
 const STANDBY_WAIT: Duration = Duration::from_secs(5);
 
-/// Says who starts a VM, or reports its stop.
+/// Says whether a request to start a VM, or the report of its stop, comes from the program that supervises the VM or
+/// from somebody else. The difference matters, because only the supervisor knows for sure that the VM has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VmCaller {
     /// A program that follows `keep_stopped` and `migration`, as `folkmoot vm run ID -- COMMAND` does. While it has the
@@ -44,15 +46,16 @@ pub enum VmCaller {
     Other,
 }
 
-/// The virtual machines of the cluster.
+/// A handle to the virtual machines of the cluster. It runs, stops and migrates them, and a quorum ensures that one
+/// worker at a time holds each VM.
 #[derive(Clone, Debug)]
 pub struct Vms<H> {
     /// The real or simulated node that runs the operations.
     pub host: H,
 }
 
-/// A VM that a worker runs. Pass the token to each resource that the VM writes to, such as a disk. The resource must
-/// refuse lower tokens.
+/// The permission for a worker to run a VM, with its lease and its fencing token. Pass the token to each resource that
+/// the VM writes to, such as a disk. The resource must refuse lower tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmRun<T> {
     /// The name of the VM.

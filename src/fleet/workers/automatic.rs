@@ -1,5 +1,6 @@
-//! A worker that asks for tasks needs no registration and no heartbeats: its requests count as both. Such a worker is
-//! *automatic*. It often has a new name after each restart, so it is removed after a long silence.
+//! Adds and removes the workers that never registered. A worker that asks for tasks needs no registration and no
+//! heartbeats: its requests count as both. Such a worker is *automatic*. It often has a new name after each restart, so
+//! it is removed after a long silence.
 
 use folkmoot_core::document::{Address, Document, Edit};
 use folkmoot_core::engine::{Now, Replica};
@@ -12,12 +13,14 @@ use crate::workers::worker_of;
 pub(super) const FIELD: &str = "automatic";
 /// The field in which a node names its host, if the two names differ.
 pub const HOSTNAME: &str = "hostname";
-/// Claims add no worker if there are this many. It is half of what one request reads, so registered workers are found.
+/// Claims add no worker if there are this many. It is half of the number that one request reads, so that a request
+/// still finds the registered workers.
 pub const AUTOMATIC_MAX: usize = 5_000;
 /// A silent worker stays for this many times the time to live of its heartbeat: by default, for 10 minutes.
 const KEPT_TTLS: u64 = 40;
 
-/// A request that shows that a worker is alive.
+/// A request of a worker, such as the claim of a task, that also counts as its heartbeat. If the worker is unknown, the
+/// request adds it to the list of workers.
 #[derive(Clone, Copy, Debug)]
 pub struct Contact<'a> {
     /// The name of the worker.

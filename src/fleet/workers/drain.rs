@@ -1,4 +1,5 @@
-//! Keeps new work from drained workers. Each workflow that gives work to a worker calls [`admit`] first.
+//! Makes sure that a *drained* worker, which an operator has taken out of service, gets no new tasks, VMs or
+//! reservations. Each workflow that gives work to a worker calls [`admit`] first.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! The measurements of a host. They travel outside the documents, see
-//! [`host_metrics`](folkmoot_core::engine::members::host_metrics). Only the sizes of the host are in its document.
+//! Publishes and reads the measurements of a host, such as its CPU load and its used memory. They change all the time,
+//! so they travel outside the documents: see [`host_metrics`](folkmoot_core::engine::members::host_metrics). Only the
+//! sizes of the hardware are in the document of the host's worker.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ pub const EVERY: Duration = Duration::from_secs(2);
 /// The measurements that change only with the hardware.
 pub const SIZES: [&str; 3] = ["cpu_count", "disk_total_bytes", "memory_total_bytes"];
 
-/// The time of the host's clock, and the values in the order of [`HOST_METRICS`].
+/// One set of a host's measurements, as it is sent to other nodes: the time of the host's wall clock in ms, and the
+/// values in the order of [`HOST_METRICS`].
 type Measured = (u64, [Option<Number>; HOST_METRICS.len()]);
 
 /// The bytes for [`Replica::set_host_metrics`]. Even nine numbers of 21 digits would fit.

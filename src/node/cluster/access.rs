@@ -37,7 +37,8 @@ const LATER_TOKENS_MIN: usize = PRUNED_FROM / 2;
 const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
 /// A change of tokens waits this long for the members that are alive.
 const MEMBERS_WAIT: Duration = Duration::from_secs(2);
-/// Members on quiet links report only if they are asked.
+/// While a change of tokens waits for the members, it asks them this often which writes they have. Members on quiet
+/// links, which have no regular heartbeat, report only if they are asked.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 
 /// The reason why a token was not created or revoked.
@@ -60,7 +61,7 @@ pub enum TokensError {
 
 broken_as_write_error!(TokensError);
 
-/// The reason why a secret gives no access.
+/// The reason why the secret that a client presents is not accepted as an access token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenRefusal {
@@ -78,7 +79,7 @@ pub enum TokenRefusal {
     NoData,
 }
 
-/// A new token and its secret.
+/// A newly created access token, with its secret. The secret cannot be read again later.
 pub struct Issued {
     /// The name and the rights of the token.
     pub token: AccessToken,
@@ -94,7 +95,8 @@ impl std::fmt::Debug for Issued {
     }
 }
 
-/// The field `grant` of a token's document. It is one value, so a merge never combines the parts of two grants.
+/// The rights, the lifetime and the hashed secret of an access token, as stored in the field `grant` of the token's
+/// document. They form one value, so a merge never combines the parts of two grants.
 // A newer version may add restrictions. This version refuses such a token, because it cannot enforce them.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -110,7 +112,7 @@ struct Grant {
     by: String,
 }
 
-/// The access tokens of a cluster.
+/// Creates, lists, checks and revokes the access tokens with which clients use the API of a cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct AccessTokens<'n>(&'n DataNode);
 
@@ -255,7 +257,8 @@ impl Grant {
     }
 }
 
-/// A wrong time zone is no reason to refuse a token.
+/// How far the creation of a token may be ahead of this node's clock. It is a whole day, because a wrong time zone is
+/// no reason to refuse a token.
 const CREATED_AHEAD_MS_MAX: u64 = 86_400_000;
 
 /// Returns `None` if the document is not a valid token. Such a document gives no access.

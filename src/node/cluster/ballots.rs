@@ -1,4 +1,5 @@
-//! The voters: their decisions, and the locks that this node has accepted as one of them.
+//! The handle [`Quorum`], for consensus among the voters. It asks a majority of them to change or read fields of the
+//! type `quorum`, lists the voters, and lists the locks that this node has accepted as a voter.
 
 use std::ops::Bound;
 use std::time::{Duration, Instant};

@@ -6,7 +6,8 @@ use folkmoot_fleet::write::{Broken, StorageTrouble, WriteError};
 
 use super::keys::KeysError;
 
-/// The reason why the members, the voters or the gate did not change.
+/// The reason why an operation on the cluster failed, such as leaving it, evicting a member, replacing lost voters, or
+/// opening the gate that enables the features of a new version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClusterError {

@@ -1,7 +1,9 @@
-//! Lets a node that the cluster has forgotten begin again as a new member, without destroying what it had.
+//! Lets a forgotten node rejoin as a new member, without destroying its old data. The cluster *forgets* an ephemeral
+//! member that has been gone for too long, and refuses its id from then on.
 //!
-//! When a peer refuses the node, it stops taking writes, and leaves a note in its data directory. The next start renames
-//! its store, its history, its checkpoints and its key. The key goes last, so a start that is interrupted repeats.
+//! When a peer refuses the node for this reason, the node stops taking writes, and leaves a marker file (the *note*) in
+//! its data directory. The next start renames the store, the history, the checkpoints and the node key, and so gets a
+//! new id. The key is renamed last, so that the following start finishes the work if this one is interrupted.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -42,7 +44,8 @@ pub(crate) async fn watch(members: Members, data_dir: Option<PathBuf>) {
 }
 
 impl Members {
-    /// Gives the members a moment to refuse this node, because the writes that it takes until then would never arrive.
+    /// Waits a moment at the start to learn whether the cluster has forgotten this node, and returns the error if so.
+    /// Writes that a forgotten node accepted in the meantime would never reach the cluster.
     pub(crate) async fn forgotten_at_start(&self) -> Option<RunError> {
         const WAIT: Duration = Duration::from_secs(5);
         let inner = &self.node.inner;

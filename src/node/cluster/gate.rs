@@ -1,4 +1,5 @@
-//! Shows [the gate](folkmoot_core::engine::members::gate), and lets an admin open it.
+//! Shows whether [the gate](folkmoot_core::engine::members::gate) is open, and lets an admin open it early. The gate
+//! serves rolling upgrades: while it is closed, nodes write nothing that members with an older version cannot read.
 
 use folkmoot_contract::GateView;
 use folkmoot_core::document::Address;

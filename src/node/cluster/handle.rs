@@ -1,4 +1,5 @@
-//! This node as a member of its cluster. The public handle [`Cluster`] builds on it.
+//! `Members`, the internal handle for this node's membership in its cluster, and the state that goes with it. The
+//! public handle [`Cluster`] passes its calls to `Members`.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use crate::runtime::driver::NetworkListener;
 #[cfg(doc)]
 use crate::{Cluster, Node};
 
-/// The members of the cluster, as one node sees them.
+/// The internal handle for operations on the membership, such as joining, leaving, evicting and measuring replication
+/// lag. It is behind the public [`Cluster`], and its methods are spread over the files of this folder.
 #[derive(Clone, Debug)]
 pub(crate) struct Members {
     pub(super) node: DataNode,
@@ -24,13 +26,15 @@ pub(crate) struct Members {
     pub(super) keeper: Arc<Keeper>,
 }
 
+/// What this node keeps in memory about its own membership, outside the replica. All clones of [`Members`] share it.
 #[derive(Debug, Default)]
 pub(super) struct MemberState {
     /// The address of the API in this node's member document. It is `None` before the first announcement.
     pub announced_api: Mutex<Option<ApiUrl>>,
     pub lag_totals: Mutex<Totals>,
     pub second_cluster: SecondCluster,
-    /// Set when this node has learned that it is forgotten: whether it could note that on its disk.
+    /// Set when this node has learned that the cluster has forgotten it. The value says whether the node could record
+    /// this fact in its data directory.
     pub forgotten: tokio::sync::watch::Sender<Option<Result<(), String>>>,
 }
 

@@ -1,4 +1,5 @@
-//! Finds out which writes each member lacks, from the clocks that the members have reported to this node.
+//! Measures replication lag: finds out which writes each member lacks, from the vector clocks that the members have
+//! reported to this node.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,7 +17,8 @@ use crate::cluster::membership::{is_unlinked, state_of};
 /// A member that lacks a write of this age is behind, in ms. Until then, the write may be on its way to the disk.
 const BEHIND_MS: u64 = 3_000;
 
-/// The number of writes in a clock. An update visits only the replicas that have changed.
+/// The number of writes that a vector clock covers, in total and for each node that wrote them. The report on
+/// replication lag keeps these sums between calls, so an update visits only the replicas that have changed.
 #[derive(Debug, Default)]
 pub(crate) struct Totals {
     clock: Clock,
@@ -128,7 +130,8 @@ fn lacks_old_writes(replica: &Replica, now: Now) -> bool {
     })
 }
 
-/// The report of the voters counts only without a link, because it depends on the clocks of two hosts.
+/// The time since a member was last heard from, directly or according to the voters. The report of the voters counts
+/// only without a link, because it depends on the clocks of two hosts.
 fn last_contact_ms(replica: &Replica, id: &NodeId, now: Now) -> Option<u64> {
     let direct = replica.peers().get(id).map(|peer| now.mono_ms().saturating_sub(peer.heard_ms));
     let reported_at = Some(replica.clock_reports().heard_until(id).ms()).filter(|ms| *ms > 0);

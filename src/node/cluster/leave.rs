@@ -1,4 +1,5 @@
-//! Removes a running node from its cluster.
+//! Lets this node leave its cluster gracefully. The node announces its departure, hands over its vote if it is a voter,
+//! and stops once a remaining member has saved all its writes.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -88,7 +89,8 @@ async fn stop_when_confirmed(inner: &Runtime) -> Result<(), ClusterError> {
     Ok(())
 }
 
-/// The data is safe by now, so a member that keeps no history must not hold the node back.
+/// Waits a short time until a linked member has this node's writes in its history too. The data is safe by now, so the
+/// wait has a limit: a member that keeps no history must not hold the node back.
 async fn hand_over_history(inner: &Runtime) {
     let linked = {
         let replica = inner.replica.read();
@@ -101,8 +103,8 @@ async fn hand_over_history(inner: &Runtime) {
     }
 }
 
-/// The members that may confirm the last writes. An ephemeral one may end together with this node, so it does only if
-/// no other stays.
+/// The members that may confirm the last writes of this node. An ephemeral member may end together with this node, so
+/// it counts only if no permanent member stays.
 fn heirs(replica: &Replica) -> Vec<NodeId> {
     let (ephemeral, permanent): (Vec<_>, Vec<_>) = others(replica).partition(|id| replica.members().is_ephemeral(id));
     if permanent.is_empty() { ephemeral } else { permanent }
@@ -137,7 +139,8 @@ fn others(replica: &Replica) -> impl Iterator<Item = NodeId> {
     replica.members().present().filter(|id| *id != replica.id().node)
 }
 
-/// `ballots().is_voter` also compares the id of the local store, so it is false for all other voters.
+/// True if any given node is a voter. `ballots().is_voter` cannot tell that: it also compares the id of the local
+/// store, so it is false for all voters but this node.
 fn is_voter(replica: &Replica, node: &NodeId) -> bool {
     replica.ballots().voters().is_some_and(|voters| voters.nodes().contains(node))
 }

@@ -176,9 +176,10 @@ impl Lock {
     }
 }
 
-/// Like [`Lock::acquire_as`], but does not claim the lock for a client that `has_left`. The node must not release
-/// such a grant, because the client may have got it at another node. So the grant would block others for a whole
-/// lease. A request that is `withdrawn` leaves the queue at once.
+/// Like [`Lock::acquire_as`], on behalf of a remote client. Stops asking for the lock once `has_left` says that the
+/// client has gone. A grant for such a client would block others for a whole lease: the node must not release it,
+/// because the client may have got the same grant at another node. When `withdrawn` completes, the request leaves the
+/// queue at once.
 pub async fn acquire_for_client<F: Future<Output = bool>>(
     lock: &Lock,
     request: Option<RequestId>,
@@ -197,8 +198,8 @@ pub async fn release_unseen(lock: Lock, token: u64) {
     let _ = lock.node.ask(&lock.name, paxos::QuorumRequest::Lock(LockChange::Release { token })).await;
 }
 
-/// A place in the queue. A caller that stops waiting gives up its place. If the caller may repeat the request, the
-/// place is first kept for [`RETURN_TIME`].
+/// The place of one request in the queue of those that wait for a lock. A caller that stops waiting drops this value,
+/// which withdraws the request. If the caller may repeat the request, the place is first kept for [`RETURN_TIME`].
 struct Place<'a> {
     lock: &'a Lock,
     request: RequestId,
@@ -265,7 +266,8 @@ where
     LockGuard { lost, keeper }
 }
 
-/// Renews a lease at a node. Its clock begins at the present `Instant`, but also runs while the host is suspended.
+/// Wraps a [`Renewer`] of leases, and gives it a clock that keeps running while the host is suspended. So a suspend
+/// uses up the holder's lease, as it does for the voters. The clock begins at the present `Instant`.
 struct Holder<R> {
     renewer: R,
     start: Instant,

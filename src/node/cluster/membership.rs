@@ -1,4 +1,5 @@
-//! Checks whether the cluster admits this node. Also lets an operator evict a lost member, or replace a lost majority
+//! Handles this node's entry into a cluster: creates the cluster if there is none, checks whether the cluster admits
+//! this node, and announces the node's addresses. Also lets an operator evict a lost member, or replace a lost majority
 //! of the voters.
 
 use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ use crate::runtime::settings::RunError;
 const NAME_RETRIES: u32 = 5;
 const NAME_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Returns the current URL of the API.
+/// A callback that returns the current URL of this node's API, which the node announces to the other members.
 pub(super) struct ApiUrl(Box<dyn Fn() -> String + Send>);
 
 impl std::fmt::Debug for ApiUrl {

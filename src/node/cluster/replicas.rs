@@ -1,4 +1,5 @@
-//! Lets operators list replicas, and ask a quorum to fence one. See [`fence`].
+//! Lets operators list replicas, and ask a quorum to fence one. A replica is one run (incarnation) of a node's process.
+//! Fencing it makes all nodes quarantine its later writes. See [`fence`].
 
 use folkmoot_contract::{Aside, Replica};
 use folkmoot_core::clock::{Dot, ReplicaId};
@@ -15,13 +16,15 @@ use crate::data::read::page;
 use crate::data::write::decision::DecideError;
 use crate::data::write::{DocumentWrite, Durability, Missing, WriteError};
 
-/// Replicas of this node's cluster.
+/// Lists the replicas of the cluster, and fences them. A replica is one run (incarnation) of a node's process. While it
+/// is fenced, all nodes quarantine its later writes, until an operator releases or discards them.
 #[derive(Clone, Debug)]
 pub struct Replicas {
     node: DataNode,
 }
 
-/// The reason why a replica was not found, or a change of its fence failed.
+/// The reason why a replica was not found, or why its fence could not be changed. A fence makes all nodes quarantine
+/// the later writes of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FenceError {

@@ -1,8 +1,9 @@
-//! Trains the advisor on the cluster's decisions, and asks it about conflicts.
+//! Trains the advisor, and asks it about conflicts. The advisor is a model that learns from *decisions*, the records of
+//! how people resolved earlier conflicts, and recommends a resolver for a new conflict.
 //!
 //! Training reads all stored decisions. It runs for up to a few seconds on its own thread, and writes the model to the
-//! document `advisor/model`. All nodes use this model; the engine reads it (`engine/schemas.rs`).
-//! Once there is a model, the cluster retrains it as decisions arrive.
+//! document `advisor/model`. All nodes use this model; the engine reads it (`engine/schemas.rs`). Once there is a
+//! model, the cluster retrains it as decisions arrive.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +46,7 @@ const TURNS_MAX: u64 = 3;
 /// A node rests this many times as long as it has trained. So retraining takes at most 5 % of a core.
 const REST_FACTOR: u32 = 19;
 
-/// The reason why the advisor was not trained, or gave no answer.
+/// The reason why the [`Advisor`], which recommends resolvers for conflicts, was not trained or gave no answer.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdvisorError {
@@ -93,7 +94,7 @@ impl DataNode {
     }
 }
 
-/// Locked while the advisor is trained on this node.
+/// A mutex that is held while this node trains the advisor on request, so that a second request is refused.
 #[derive(Debug, Default)]
 pub(crate) struct Training(tokio::sync::Mutex<()>);
 

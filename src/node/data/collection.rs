@@ -28,7 +28,7 @@ use crate::Node;
 use crate::data::DataNode;
 use crate::data::past::Moment;
 
-/// A collection with documents of the type `T`. `put` removes the
+/// Reads, writes, finds and watches the documents of one collection as Rust values of the type `T`. `put` removes the
 /// fields that `T` does not have. `update` and `edit` keep them.
 pub struct Collection<T> {
     node: DataNode,
@@ -37,10 +37,12 @@ pub struct Collection<T> {
     of: PhantomData<fn() -> T>,
 }
 
-/// The events of a filtered watch. A document that is not a `T` still enters, with an error in place of its value.
+/// The stream of [`Collection::watch_where`], which reports the documents that begin to match a filter, change, or stop
+/// matching. A matching document that cannot be read as a `T` is still reported, with an error in place of its value.
 pub type TypedEvents<T> = BoxStream<'static, Result<FilterEvent<Result<T, CollectionError>>, WatchError>>;
 
-/// The reason why a typed call failed. Nothing was written, unless the [`WriteError`] says that the write was applied.
+/// The reason why a call on a typed [`Collection`] failed. Nothing was written, unless the [`WriteError`] says that the
+/// write was applied.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CollectionError {

@@ -1,5 +1,6 @@
-//! Limits large writes, which can take seconds of processor time. There are three queues. In each queue, only one write
-//! is planned at a time.
+//! Admission control for writes that are slow to *plan*, that is, to turn into ops. Planning a large write can take
+//! seconds of processor time. So such writes wait in three bounded queues: for small writes, for large writes, and for
+//! merges of texts. In each queue, only one write is planned at a time.
 
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ const WAITING_BYTES_MAX: usize = 96 << 20;
 const WAITING_BYTES_MIN: usize = 16 << 10;
 const WAIT: Duration = Duration::from_secs(30);
 
+/// The three queues in which writes wait before they are planned outside the replica's lock.
 #[derive(Debug)]
 pub struct Drafting {
     small: Turns,
@@ -27,6 +29,7 @@ pub struct Drafting {
     wait: Duration,
 }
 
+/// One queue of writes. `waiting` limits the bytes that wait, and `turn` is the single permit to plan a write.
 #[derive(Debug)]
 struct Turns {
     waiting: Semaphore,

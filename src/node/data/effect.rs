@@ -40,14 +40,16 @@ const SOON_MS: u64 = 15 * 60_000;
 /// The number of documents whose ages are read while writers wait.
 const AGES_AT_ONCE: usize = 256;
 
-/// The documents or conflicts that a change affects in one way.
+/// The number of documents or conflicts that a new schema or policy would affect in one way, such as by deleting them,
+/// with a few examples for the message.
 #[derive(Default)]
 struct Affected {
     count: u64,
     examples: Vec<String>,
 }
 
-/// How far the check of expressions has come.
+/// The time and the steps spent so far on trying the expressions of a new schema or policy on the existing data. The
+/// check ends early when either budget is used up.
 struct Progress {
     deadline: Instant,
     steps: u64,
@@ -183,7 +185,8 @@ pub(super) fn times_to_live(schema: &Schema) -> Vec<(&str, u64)> {
     names.filter_map(|name| Some((name, schema.field(name)?.ttl_ms?))).collect()
 }
 
-/// This uses the highest known age, also that by the stamps. The deletion waits for proof, so it can come later.
+/// True if the document expires within `ms` under these times to live. This uses the highest known age, including the
+/// age according to the timestamps. The real deletion waits for proof of the age, so it can come later.
 fn expires_within(replica: &Replica, document: &Document, times_to_live: &[(&str, u64)], ms: u64, now: Now) -> bool {
     let age_ms = |field: &str| Some(replica.arrivals().age_ms(document, field, now)?.saturating_add(ms));
     let is_over = |(field, ttl_ms): &(&str, u64)| Some(age_ms(field)? > *ttl_ms);

@@ -1,4 +1,5 @@
-//! A node as this layer and the layers above see it.
+//! [`DataNode`], the internal handle through which this layer and the layers above read and write documents, and the
+//! state that it shares.
 
 use std::fmt;
 use std::sync::atomic::Ordering;
@@ -31,25 +32,28 @@ use crate::runtime::handle::Runtime;
 use crate::runtime::supervisor::Supervisor;
 use crate::store::DataDir;
 
-/// The runtime of a node with its documents. Every handle and background task builds on one. Unlike a [`Node`], it does
-/// not keep the node running.
+/// The internal handle of a node: its runtime, and the operations on its documents. Every public handle and background
+/// task builds on one. Unlike a [`Node`], it does not keep the node running.
 #[derive(Clone)]
 pub struct DataNode {
     pub(crate) inner: Arc<Runtime>,
     pub(crate) state: Arc<DataState>,
     /// Set in the handle of one request that has an idempotency key.
     pub(super) keyed: Option<Arc<KeyedRequest>>,
-    /// Set in the handle of one request that hands over the writes of a session.
+    /// Set in the handle of one request that has a session token. The next holder of the request's lock or task waits
+    /// for the writes of this session.
     pub(super) session: Option<Arc<SessionToken>>,
 }
 
-/// The state of this layer, beside the replica.
+/// What the data layer keeps in memory outside the replica, such as the queues of writes, the filtered watches and the
+/// caches of searches. All clones of a [`DataNode`] share it.
 pub(crate) struct DataState {
     pub drafting: Drafting,
     pub conflicts: Tracker,
     /// Weak, because the directory must be unlocked when the node has stopped.
     pub(super) dir: Weak<DataDir>,
-    /// Locked while a background task saves a note. The data directory stays locked for that time.
+    /// Locked while a background task saves its own state (a `Note`) to a file. The data directory stays locked for
+    /// that time.
     pub saving: Arc<tokio::sync::Mutex<()>>,
     pub filtered: Sessions,
     pub tables: Tables,
@@ -63,9 +67,10 @@ pub(crate) struct DataState {
     pub(super) extensions: Extensions,
 }
 
-/// The callbacks that the layers above give to this one.
+/// The callbacks through which the data layer uses checkpoints and the shared knowledge of agents. These belong to
+/// higher layers, which the data layer must not import, so the builder passes the callbacks in.
 pub(crate) struct Extensions {
-    /// The id of a checkpoint can name a moment.
+    /// Finds a checkpoint by its id, because a request about the past can name its time by a checkpoint.
     pub find_checkpoint: FindCheckpoint,
     /// Further writes for the transaction that resolves a conflict with a value.
     pub resolution_writes: fn(&Conflict, &Json) -> Vec<DocumentWrite>,

@@ -1,4 +1,5 @@
-//! Runs the workflows and the upkeep of [`folkmoot_fleet`] with the engine of the node.
+//! Implements `Host` and `UpkeepHost` for a real node. Through these traits, the workflows and the background tasks of
+//! [`folkmoot_fleet`], which do no I/O themselves, get the time, the replica, the voters and the disk.
 
 use std::collections::BTreeSet;
 use std::future::Future;

@@ -1,8 +1,9 @@
 //! Imports the documents of a backup from `folkmoot export`. Each document is imported separately, so an error in one
 //! does not affect the others.
 //!
-//! A backup is older than the running cluster. So VMs, tasks and locks that are in use stay unchanged. Decided fields
-//! change only by a new decision. The result names every field that differs from the backup.
+//! A backup is older than the running cluster. So VMs, tasks and locks that are in use stay unchanged, and fields of
+//! the type `quorum` change only by a new decision of the voters. The result names every field that differs from the
+//! backup.
 
 use std::collections::BTreeSet;
 

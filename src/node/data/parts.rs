@@ -1,4 +1,4 @@
-//! Imports or restores a document that is too large for one write.
+//! Imports or restores a document that is too large for one write, by splitting it into several writes, called *parts*.
 //!
 //! Each part adds or replaces some values. Only the last write removes values. So readers always see the entries that
 //! both the old and the new state have, even after a crash. A part consists of edits, so its cost does not depend on
@@ -73,7 +73,7 @@ fn copy_of(node: &DataNode, address: &Address) -> Document {
     node.inner.replica.read().state().document(address.as_str()).cloned().unwrap_or_default()
 }
 
-/// Writes the parts of one document.
+/// Writes one large document of an import or a restore in several transactions, and remembers its state between them.
 struct Writer<'a> {
     node: &'a DataNode,
     address: &'a Address,

@@ -1,4 +1,5 @@
-//! Turns a write with preconditions or a patch into a plain [`Write`].
+//! Turns a write with preconditions or a patch into a plain [`Write`] that the engine can apply. Also has the checks of
+//! a write that depend on the present document, such as the refusal to change a field that a conflict has frozen.
 
 use std::cell::{LazyCell, OnceCell};
 
@@ -122,7 +123,8 @@ pub(crate) fn refuse_new_prerequisites(
     }
 }
 
-/// Gives access to a document as it was before a write.
+/// Gives access to a document as it was before a write, for checking preconditions and applying patches. It reads
+/// either the locked replica or a copy.
 pub(crate) struct Before<'a> {
     exists: bool,
     schema: &'a Schema,
@@ -166,7 +168,8 @@ impl<'a> Before<'a> {
     }
 }
 
-/// The effect of the earlier writes of a transaction on a document.
+/// Says whether the earlier writes of the same transaction have written or deleted a document. The stored state does
+/// not show these writes yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Earlier {
     #[default]

@@ -1,5 +1,5 @@
-//! Reads documents at this node. Readers share the replica's lock. A reader can wait until the node has everything that
-//! a session has seen.
+//! Reads and lists documents from this node's replica, without asking other nodes. Readers share the replica's lock.
+//! For read-your-writes, a reader can first wait until the node has all writes that its session token names.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,8 @@ pub struct ResolvedDocument {
     pub stale: Vec<String>,
 }
 
-/// The result of [`Node::read`].
+/// The result of [`Node::read`]: a document, and a session token with which a later read at another node can wait for
+/// the same writes.
 #[derive(Debug, Clone)]
 pub struct Read {
     /// `None` if the document was deleted or is unknown to this node.
@@ -56,10 +57,11 @@ impl ResolvedDocument {
     }
 }
 
-/// Documents with their ids, and the id after which the next page starts.
+/// One page of a list: documents with their ids, and the id after which the next page starts.
 pub type Listed = (Vec<(String, ResolvedDocument)>, Option<String>);
 
-/// This node lacks writes that the session has seen.
+/// The error of a wait for a session token: this node still lacks writes that the client has already made or seen, so a
+/// read here could return older data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 #[non_exhaustive]
@@ -77,7 +79,8 @@ const BYTES_AT_ONCE: usize = 64 << 10;
 /// It also releases the lock after this time, because a policy can take 50 ms for each document with siblings.
 const RESOLVING_US_MAX: u64 = 5_000;
 
-/// A copy of a document with everything that is needed to read it. The copy shares its pages with the original.
+/// A copy of a document with everything that is needed to decode it without the replica's lock. Copying is cheap,
+/// because the copy shares its pages with the original.
 pub(crate) struct Copied {
     name: String,
     document: Document,
@@ -86,7 +89,7 @@ pub(crate) struct Copied {
     replica_table: ReplicaTable,
 }
 
-/// The reason why `list_some` stopped.
+/// The reason why `list_some` stopped adding documents to a page of a list, and released the replica's lock.
 enum Stop {
     End,
     /// Writers need the lock. Continue after this name.

@@ -1,5 +1,7 @@
-//! Enforces the [table of the built-in collections](folkmoot_core::document::collections) on plain writes, decisions and locks.
-//! The owners of these collections write with `DataNode::write_as_owner`, or through [`Host`](folkmoot_fleet::Host).
+//! Protects the built-in collections, such as the members and the schemas, from requests that would break them. It
+//! enforces their [table](folkmoot_core::document::collections) on *plain* writes, which come through the general API
+//! for documents, and on quorum decisions and locks. The code that owns such a collection bypasses these checks: it
+//! writes with `DataNode::write_as_owner`, or through [`Host`](folkmoot_fleet::Host).
 
 use folkmoot_core::conflict::advisor::TrainedModel;
 use folkmoot_core::conflict::policies::ENFORCED_MAX;
@@ -20,7 +22,8 @@ use crate::Node;
 use crate::data::DataNode;
 use crate::{WriteBody, WriteError};
 
-/// The effect of a plain write on its document.
+/// Says whether a write through the general API for documents replaces the whole document, changes a part of it, or
+/// deletes it. The rules that protect the built-in collections depend on this.
 #[derive(Clone, Copy)]
 pub(crate) enum Plain<'a> {
     Whole(&'a Map<String, Json>),

@@ -27,7 +27,8 @@ use crate::{CollectionError, DocumentWrite, Durability, Receipt, WriteBody, Writ
 const EXPRESSIONS_BYTES_MAX: usize = 16 << 10;
 /// The maximum number of former names in a schema. Each read looks for cells under all of them, 0.1 µs each.
 const FORMER_NAMES_MAX: usize = 256;
-/// The maximum size of all defaults of a schema. Each read copies them, so they take 8 MiB in a list of 1,000 documents.
+/// The maximum size of all defaults of a schema. Each read copies them, so they take 8 MiB in a list of 1,000
+/// documents.
 const DEFAULTS_BYTES_MAX: usize = 8 << 10;
 /// The memory for a field of a read document, apart from its name and its value.
 const FIELD_BYTES: usize = 64;
@@ -163,7 +164,8 @@ pub(super) fn check_expressions<'a>(expressions: impl Iterator<Item = &'a String
     }
 }
 
-/// Compares existing documents with a schema that is not declared yet.
+/// A dry run of a schema that is not declared yet. It finds the values of existing documents that would not fit their
+/// types, and the rules that the documents would break.
 #[derive(Debug)]
 pub struct Trial {
     schema: Arc<Schema>,

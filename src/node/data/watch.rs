@@ -26,7 +26,8 @@ use crate::data::DataNode;
 use crate::runtime::ring::{Entry, WATCHES_MAX, document_of, note_of};
 use crate::runtime::watchers::{Wants, Watcher};
 
-/// A position in a node's sequence of changes. It is valid only at that node, and only until the node restarts.
+/// A position in a node's sequence of changes, from which a watch can resume. It is valid only at that node, and only
+/// until the node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     /// Names the run of the node, or one filtered watch.
@@ -101,7 +102,7 @@ pub enum WatchError {
     Broken(#[from] Broken),
 }
 
-/// A change, or the start or end of a conflict.
+/// An event of a watch: a document has changed, or a conflict has begun, changed or ended.
 #[derive(Debug, Clone, PartialEq)]
 pub enum WatchEvent {
     /// A document has changed.
@@ -119,7 +120,8 @@ pub enum WatchEvent {
     },
 }
 
-/// Removes the watcher from the ring when the watch ends.
+/// The registration of an open watch with the node's ring buffer of recent changes. The watch gets the names of changed
+/// documents through it, and dropping it removes the registration.
 pub(crate) struct Open(DataNode, Arc<Watcher>);
 
 impl Open {

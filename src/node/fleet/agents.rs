@@ -1,6 +1,5 @@
-//! The Rust API for the agents of a task. [`folkmoot_fleet::agents`] describes how their documents
-//! merge.
-//! Their messages are [`messages`](super::messages) in the mailboxes of the task.
+//! The Rust API for agents, the programs that work together on one task. [`folkmoot_fleet::agents`] describes how their
+//! documents merge. They exchange [`messages`](super::messages) through the mailboxes of the task.
 
 use folkmoot_core::document::{Document, Edit};
 use folkmoot_core::engine::state::State;
@@ -19,7 +18,8 @@ use crate::fleet::presence::Heartbeat;
 /// The maximum number of agents to read for one task. Each side of a partition may have added [`AGENTS_MAX`] agents.
 const READ_MAX: usize = 2 * AGENTS_MAX;
 
-/// The agents that work on one task.
+/// A handle to the agents that work together on one task. Through it, an agent joins the task, shares its state and
+/// data, reads those of the others, and leaves.
 #[derive(Clone, Debug)]
 pub struct Agents {
     node: DataNode,

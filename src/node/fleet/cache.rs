@@ -15,7 +15,8 @@ use crate::data::DataNode;
 
 use crate::runtime::metrics::{Metric, counter, gauge, labelled};
 
-/// The cache of this node.
+/// A handle to this node's cache of tool results. Entries live in the node's memory and can be replicated, and an
+/// invalidation reaches all nodes.
 #[derive(Clone, Debug)]
 pub struct Cache(pub(crate) cache::Cache<DataNode>);
 

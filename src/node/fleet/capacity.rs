@@ -22,7 +22,8 @@ use crate::runtime::metrics::{Metric, gauge, labelled};
 /// scrape.
 const COUNTED_MAX: usize = 256;
 
-/// The capacity of the cluster's workers.
+/// A handle to the capacity of the cluster's workers. It sets their limits, and reserves and releases resources for
+/// things such as VMs.
 #[derive(Clone, Debug)]
 pub struct Capacities(pub(crate) capacity::Capacities<DataNode>);
 

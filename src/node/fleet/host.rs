@@ -1,4 +1,5 @@
-//! Measures this host, for the worker `workers/<name>`.
+//! Measures the CPU, memory and disk of this host through the operating system, so that the node can report the host as
+//! the worker `workers/<name>`.
 
 use folkmoot_fleet::upkeep::workers::{Machine, report_host};
 use serde_json::{Value as Json, json};
@@ -7,7 +8,7 @@ use sysinfo::{Disks, System};
 use crate::data::DataNode;
 use crate::runtime::supervisor::run_blocking;
 
-/// The disks are measured only each time of so many, because the list of mounts can be long.
+/// Only one in this many measurements reads the disks, because the list of mounts can be long.
 const DISKS_EVERY: usize = 5;
 
 type Values = Vec<(&'static str, Json)>;
@@ -32,7 +33,7 @@ impl Machine for ThisMachine {
     }
 }
 
-/// Runs until the node stops.
+/// Measures this host and reports it as a worker, until the node stops.
 pub(crate) async fn report(node: DataNode) {
     match System::new() {
         Ok(system) => {

@@ -1,4 +1,5 @@
-//! The applications on top of documents. [`folkmoot_fleet`] has their rules, and this folder gives them a real host.
+//! The Rust API of the applications that a node offers on top of its documents, such as tasks, VMs, workers, services
+//! and messages. [`folkmoot_fleet`] has their rules, without any I/O, and this folder runs them on a real node.
 
 pub(crate) mod agents;
 pub(crate) mod cache;
@@ -17,7 +18,8 @@ mod vm_status;
 pub(crate) mod vms;
 pub(crate) mod workers;
 
-/// The handles of the applications that keep state in memory. The other handles need only the node.
+/// The handles of the applications that keep state in memory, so that all callers of a node share that state. The other
+/// handles, such as those of tasks and VMs, need only the node, and are made on demand.
 #[derive(Debug)]
 pub(crate) struct Fleet {
     pub cache: cache::Cache,

@@ -1,4 +1,5 @@
-//! Counts the heartbeats of workers and agents at this node. See [`folkmoot_fleet::presence`].
+//! Records the heartbeats of workers and agents that arrive at this node. Most of them stay in memory, and need no
+//! write. See [`folkmoot_fleet::presence`].
 
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_fleet::Host;
@@ -6,7 +7,8 @@ use folkmoot_fleet::presence::{Due, Presence};
 
 use crate::data::DataNode;
 
-/// A heartbeat that has arrived. Make it before the write, because it locks the replica.
+/// A heartbeat of a worker or an agent that has just arrived, with the edits that it needs, if any. Create it before
+/// the write of the request begins, because `new` locks the replica.
 pub(super) struct Heartbeat<'a> {
     node: &'a DataNode,
     address: &'a Address,

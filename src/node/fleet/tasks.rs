@@ -31,17 +31,19 @@ use crate::runtime::watchers::Wants;
 /// The number of tasks that one call retries. It takes 8 rounds of decisions, so a few seconds on slow links.
 const RETRIED_MAX: usize = 8 * DECIDED_AT_ONCE;
 
-/// The tasks of the cluster.
+/// A handle to the tasks of the cluster. It creates and lists them, and lets workers claim and finish them.
 #[derive(Clone, Debug)]
 pub struct Tasks(pub(crate) tasks::Tasks<DataNode>);
 
-/// A task queue of the cluster.
+/// A handle to one named task queue of the cluster. Producers push tasks into it, and workers claim the next one that
+/// is ready.
 #[derive(Clone, Debug)]
 pub struct Queue(pub(crate) tasks::Queue<DataNode>);
 
 /// A task that a worker has claimed, with its fencing token and its lease.
 pub type Claim = tasks::Claim<Instant>;
-/// The result of renewing a claim.
+/// The result of renewing the lease of a claimed task. It also tells the worker whether somebody wants the task
+/// cancelled.
 pub type Renewed = tasks::Renewed<Instant>;
 
 impl Queue {

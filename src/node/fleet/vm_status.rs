@@ -1,4 +1,5 @@
-//! Shows VMs together with the state of their hosts.
+//! Computes the status of VMs for the API. It combines the document of each VM with the reachability of its hosts into
+//! a *condition*, such as running, unreachable or split.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,7 +63,8 @@ impl Vms {
     }
 }
 
-/// Looks at each host only once, because many VMs share it.
+/// Computes the status of VMs for one request. It caches whether each host is unreachable, because many VMs share a
+/// host.
 struct Hosts<'a> {
     node: &'a DataNode,
     unreachable: BTreeMap<String, bool>,

@@ -17,7 +17,7 @@ use crate::fleet::workers::Workers;
 /// A creation needs no quorum, so it waits only this long for the voters.
 const OLD_STOP_WAIT: Duration = Duration::from_secs(1);
 
-/// The VMs of the cluster.
+/// A handle to the virtual machines of the cluster. It creates, runs, stops and migrates them.
 #[derive(Clone, Debug)]
 pub struct Vms(pub(crate) vms::Vms<DataNode>);
 
@@ -44,8 +44,8 @@ impl Vms {
         Ok(receipt)
     }
 
-    /// The voters may still have the stop and the mode of a deleted VM with this id. A node that is behind leaves them,
-    /// because that VM may still exist.
+    /// Ends the order to stay stopped, and the manual failover, that the voters may still have from a deleted VM with
+    /// this id. A node that is behind leaves them, because that VM may still exist.
     async fn end_old_orders(&self, id: &str) -> Result<(), VmError> {
         let now = self.0.host.now();
         if !self.0.host.look(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(now)) {

@@ -36,13 +36,14 @@ pub const SCANNED_MAX: usize = 10_000;
 /// The longest wait for the measurements of the hosts.
 const MEASUREMENTS_WAIT: Duration = Duration::from_secs(1);
 
-/// The workers of the cluster.
+/// A handle to the workers of the cluster, which are the hosts and programs that take tasks and VMs. It registers,
+/// lists and drains them, and finds candidates for a piece of work.
 #[derive(Clone, Debug)]
 pub struct Workers {
     node: DataNode,
 }
 
-/// Selects workers. The default selects all.
+/// The conditions by which a list selects workers. The default selects all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkerFilter {
     /// Only workers with this status.
@@ -235,7 +236,8 @@ impl Workers {
         worker
     }
 
-    /// The document of an expired host stays, so that its drain does.
+    /// True if the worker's host is a member that has expired or was forgotten. Lists hide such a worker. The document
+    /// of an expired host stays, so that the host is still drained if it returns.
     fn has_expired(&self, worker: &Worker) -> bool {
         let node = worker.node.as_ref().filter(|_| !worker.alive).and_then(|node| node.parse().ok());
         node.is_some_and(|node| self.node.look(|replica| replica.members().is_hidden(&node)))

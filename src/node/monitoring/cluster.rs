@@ -1,4 +1,5 @@
-//! The public handle for the cluster. It is in this layer because its status shows alerts and checkpoints.
+//! The public handle [`Cluster`], for the status of the cluster and for changes of its members. It is in the monitoring
+//! layer because the status shows alerts and checkpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,8 @@ use crate::cluster::keys::KeysError;
 use crate::monitoring::Monitor;
 use crate::runtime::settings::RunError;
 
-/// The members of the cluster, as one node sees them.
+/// Shows the members of the cluster as one node sees them, with their state and their replication lag. It also lets
+/// this node leave, and lets an operator evict members or replace lost voters.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     members: Members,
@@ -70,7 +72,8 @@ impl Cluster {
         self.members.expel(member, by).await
     }
 
-    /// The cost depends on the members and on what they lack, and not on the number of documents.
+    /// Reports the replication lag: which writes each member lacks. The cost depends on the members and on what they
+    /// lack, and not on the number of documents.
     pub fn lag(&self) -> Lag {
         self.members.lag()
     }

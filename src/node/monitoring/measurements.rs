@@ -1,4 +1,5 @@
-//! The metrics of the node in `/metrics`.
+//! Collects the counters, gauges and histograms of all layers of the node, which the API serves to Prometheus at
+//! `/metrics`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -32,11 +33,13 @@ use crate::runtime::metrics::{Metric, MetricKind, counter, gauge, labelled};
 pub(super) const WORKER_METRIC: &str = "folkmoot_worker_metric";
 
 thread_local! {
-    /// The registry of the metrics calls [`Monitor::metrics`] on the thread that renders it, and passes no arguments.
+    /// True while [`Monitor::metrics`] should leave out [`WORKER_METRIC`]. It is a thread-local, because the registry
+    /// of the metrics calls that function on the thread that renders it, and passes no arguments.
     static SKIPS_WORKERS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `render` without [`WORKER_METRIC`]. A node that reads these values gets the measurements of all hosts.
+/// Runs `render` without [`WORKER_METRIC`]. Reading that metric has a cost: it makes this node fetch the measurements
+/// of all hosts.
 pub(super) fn without_worker_metrics<T>(render: impl FnOnce() -> T) -> T {
     SKIPS_WORKERS.set(true);
     let rendered = render();

@@ -14,7 +14,8 @@ use crate::data::DataNode;
 use crate::fleet::Fleet;
 use crate::recovery::checkpoints::Checkpoints;
 
-/// The handles that monitoring reads, and its own state.
+/// Bundles the handles of all lower layers, from which the alerts, the metrics and the status are computed, with the
+/// state of the alerts and the trends.
 pub(crate) struct Monitor {
     pub node: DataNode,
     pub members: Members,

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// Metrics in the text format of Prometheus, as [`Metrics::render`](crate::runtime::metrics::Metrics::render) writes them.
+/// Metrics in the text format of Prometheus, as [`Metrics::render`](crate::runtime::metrics::Metrics::render) writes
+/// them.
 #[derive(Debug, Clone)]
 pub struct Scrape(pub String);
 

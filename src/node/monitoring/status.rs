@@ -1,4 +1,5 @@
-//! The cluster and its peers, as this node sees them.
+//! Builds the status reports of the API, as this node sees things: the members, the size of the data and the firing
+//! alerts, and the state of the link to each peer.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +14,13 @@ use crate::runtime::names::{is_internal, name_of};
 use crate::{Cluster, net};
 
 impl Cluster {
-    /// The members, the size of the data and the firing alerts. This call visits every document.
+    /// The members, the size of the data and the firing alerts.
     pub fn status(&self) -> ClusterView {
         let bytes = self.monitor.node.inner.replica.read().state().bytes() as u64;
         ClusterView { bytes, ..self.status_without_size() }
     }
 
-    /// Leaves `bytes` at 0, because counting them visits every document.
+    /// Like [`Cluster::status`], but leaves `bytes`, the estimated memory of the data, at 0.
     pub fn status_without_size(&self) -> ClusterView {
         // The evaluation takes the replica's lock, so it must run before this function takes the lock.
         let alerts = Alerts::of(&self.monitor).firing();

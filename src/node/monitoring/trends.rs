@@ -1,4 +1,5 @@
-//! Remembers the recent activity of the cluster, so that a chart has data from the moment it opens.
+//! Samples the write rate, the replication lag and the number of tasks every few seconds, and keeps the last 30 minutes
+//! in memory. So a chart has data from the moment it opens.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ const SAMPLES_MAX: usize = 450;
 /// A member on a quiet link reports rarely. An older report would look like lag.
 const REPORT_AGE_MS_MAX: u64 = 1_000;
 
-/// The samples with their times, the oldest first.
+/// The recent samples of the write rate, the replication lag and the number of tasks, for charts. Each has its time,
+/// and the oldest comes first.
 #[derive(Debug, Default)]
 pub(crate) struct Samples(Mutex<VecDeque<(Instant, TrendSample)>>);
 

@@ -156,7 +156,7 @@ pub fn dialable(text: &str) -> Option<String> {
     (!is_link_local && port(&address).is_some_and(|port| port != 0)).then(|| address.to_string())
 }
 
-/// Filters the addresses that a peer announces, and keeps the ones that this node can dial. `met_at` is the address
+/// Filters the addresses that a peer announces, and keeps the ones that this node can dial. `seen_at` is the address
 /// that the peer connected from. If the peer is on another host, its loopback addresses are dropped: they would lead
 /// back to this host.
 pub(super) fn worth_dialling(

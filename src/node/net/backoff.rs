@@ -5,11 +5,13 @@ use rand::{RngExt, SeedableRng};
 
 /// The longest wait in the first minutes of a known partition.
 pub(super) const URGENT_MS_MAX: u64 = 1_000;
-/// Later, each failure adds this much, up to the maximum. A host may be off for days, and dials by itself at its start.
+/// As a partition lasts, the longest wait grows by this much for each failure, up to `LASTING_MS_MAX`. A host may be
+/// off for days, and there is no hurry to dial it, because it dials by itself when it starts.
 const LASTING_MS_EACH: u64 = 2;
 const LASTING_MS_MAX: u64 = 10_000;
 
-/// How soon a peer is wanted.
+/// How urgently this node needs a connection to a peer. An urgent peer has a lower cap on the backoff between two
+/// dials.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Urgency {
     None,

@@ -1,4 +1,6 @@
-//! Claims. A member tells the host at the address of an unreachable member: "this address belongs to my cluster".
+//! Claims, which help to detect a host that has lost its disk and has started a second cluster by mistake. A member
+//! sends a *claim* to the address of a member that it cannot reach. The claim tells the host there: "this address
+//! belongs to my cluster".
 //!
 //! That host may have lost its disk, and with it the cluster key. So a claim cannot use a handshake. It is the only
 //! content of a plain TCP connection, it gets no answer, and anybody can forge it.
@@ -19,14 +21,16 @@ const MAGIC: Part = *b"fmclaim1";
 
 type Part = [u8; 8];
 
-/// Says that a cluster has a member with this name. It has only hashes, because a stranger may receive it.
+/// The message that a node sends to the address of an unreachable member: "my cluster has a member with this name
+/// here". It warns a host that has lost its disk and created a second cluster. It contains only hashes of the cluster
+/// id and the name, because a stranger may receive it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claim {
     cluster: Part,
     name: Part,
 }
 
-/// The newest claim that arrived, and the host that sent it.
+/// The newest [`Claim`] that this node has received, with the IP address of its sender. `None` until a claim arrives.
 pub type Claimed = Option<(Claim, IpAddr)>;
 
 impl Claim {

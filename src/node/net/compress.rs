@@ -17,7 +17,8 @@ pub(super) enum CompressOutcome {
     Paid(Vec<u8>),
 }
 
-/// Remembers if recent frames shrank.
+/// Compresses the frames of one link with LZ4. It remembers whether recent frames shrank, and rarely tries while they
+/// do not.
 #[derive(Debug, Default)]
 pub(super) struct Compressor {
     misses: u32,

@@ -99,8 +99,9 @@ pub(super) const PEERS_KNOWN_MAX: usize = 8_192;
 /// then fill it. The pre-shared key and the allow list restrict who can try this attack.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// With this many connections to peers that are neither in the book nor spared, further such peers are refused.
-    /// The transport lowers the limit to an eighth of the files that the process may open.
+    /// The maximum number of connections to *strangers*: peers that the node has not named as members, with
+    /// `Handle::set_book` or `Handle::set_spared`. Further strangers are refused. The transport lowers the limit to an
+    /// eighth of the files that the process may open.
     pub strangers_max: usize,
     /// The maximum size of a sent or received message. If a peer sends a larger one, its link is closed. Keep this
     /// below 1 GiB.
@@ -118,7 +119,8 @@ pub struct Limits {
     pub write_stall_max: Duration,
     /// The first wait before dialling a peer again. It doubles with each failure.
     pub backoff_ms_min: u64,
-    /// The longest wait before dialling a peer again. During a known partition it is at most 1 s.
+    /// The longest wait before dialling a peer again. During a known partition the wait is at most 1 s at first, and up
+    /// to 10 s if the partition lasts for hours.
     pub backoff_ms_max: u64,
 }
 
@@ -168,7 +170,7 @@ pub enum Error {
         /// What went wrong.
         reason: String,
     },
-    /// This host does not have a listen address.
+    /// An address to listen on does not belong to this host.
     #[error("cannot listen on {address}: this host does not have the address. Start its interface, or use another one")]
     NoSuchAddress {
         /// The address in the settings.

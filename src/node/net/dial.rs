@@ -1,12 +1,14 @@
 //! Decides which peers to dial, and when. The caller passes in the time and the random seed. Nothing here touches the
 //! network.
 //!
-//! The *book* lists the members that the replica wants links with. The *seeds* are the addresses in the configuration.
-//! The node keeps dialling both groups. It also dials *strangers*: peers that were discovered or that dialled this
-//! node. It forgets strangers that stay unreachable. Each failed attempt doubles the wait. Jitter keeps the nodes from
-//! all dialling at once. During a known partition (`urgent`), the waits are short. An attempt succeeds when its link
-//! has stayed up for `STABLE_MS`. A connection alone proves nothing, because a peer can accept the connection and then
-//! refuse this node.
+//! The node keeps dialling two groups. The *book* (the address book) lists the members that the replica wants links
+//! with, and the *seeds* are the addresses in the configuration. The other members are *spared*: the node dials them
+//! only while it has no link at all. It also dials *strangers*, which are peers that were discovered or that dialled
+//! this node, and forgets those that stay unreachable.
+//!
+//! Each failed attempt doubles the wait, and jitter keeps the nodes from all dialling at once. During a known partition
+//! (`urgent`), the waits are short. An attempt succeeds when its link has stayed up for `STABLE_MS`. A connection alone
+//! proves nothing, because a peer can accept the connection and then refuse this node.
 //!
 //! Connections and links mean direct ones here. So the node keeps dialling a peer whose link goes through a relay.
 
@@ -29,15 +31,16 @@ const STABLE_MS: u64 = 2_000;
 const STRANGER_MS_MAX: u64 = 600_000;
 /// With this many links to strangers, the node dials no more strangers.
 const STRANGER_LINKS_MAX: usize = 32;
-/// With this many connections, the node no longer searches for peers. Its members tell it of the others.
+/// With this many connections, the node no longer searches for peers, because the connected members tell it of the
+/// others.
 const SEARCH_CONNECTIONS_MAX: usize = 4;
 /// The maximum number of concurrent attempts. If a whole cluster starts at once, more handshakes would only time out
-/// together. A host that is off holds its attempt for a moment only.
+/// together. An attempt to dial a host that is off fails soon, so it counts towards this limit only briefly.
 const DIALS_MAX: usize = 12;
 /// The minimum time between two logged failures of the same peer.
 const LOG_EVERY_MS: u64 = 10_000;
 
-/// The target of an attempt.
+/// Whom an attempt to connect is for: a peer with a known id, or whichever node answers at a seed address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Target {
     Peer(NodeId),
@@ -51,6 +54,8 @@ pub(super) struct Dial {
     pub addresses: Vec<Multiaddr>,
 }
 
+/// The dial planner. It tracks the known peers and seed addresses with their backoff, and says which of them to dial
+/// now. It also says which peers may connect.
 #[derive(Debug)]
 pub(super) struct Planner {
     local: NodeId,
@@ -83,7 +88,7 @@ enum Progress {
 struct Attempts {
     progress: Progress,
     failures: u32,
-    /// True if the current attempt has met another node at the peer's only address.
+    /// True if another node has answered the current attempt at the peer's only address.
     is_displaced: bool,
     last_error: Option<String>,
     logged_at: Option<u64>,
@@ -92,7 +97,8 @@ struct Attempts {
 #[derive(Debug)]
 struct Peer {
     book: Option<Vec<Multiaddr>>,
-    /// True if the peer has left the book or the spared members. If it is in neither, it has to dial this node.
+    /// True if the peer has been removed from the book or from the spared members. While it is in neither, this node no
+    /// longer dials it, so the peer has to dial this node.
     was_member: bool,
     found: Vec<Multiaddr>,
     relay: Option<NodeId>,
@@ -231,13 +237,16 @@ impl Planner {
         self.admits(peer) && (!self.spared.contains(peer) || self.is_alone())
     }
 
-    /// Like [`Self::wants_link`], but a peer outside the book needs an attempt of this planner, or a search for peers.
+    /// Like [`Self::wants_link`], but stricter, for dials that Kademlia may have started. A peer that is neither in the
+    /// book nor a seed is wanted only if this planner has begun an attempt for it, or while the node searches for
+    /// peers.
     pub fn wants_connection(&self, id: &NodeId) -> bool {
         let is_planned = self.peers.get(id).is_some_and(|it| it.book.is_some() || it.attempts.waits_until().is_none());
         self.wants_link(id) && (is_planned || self.is_seed(id) || self.may_search())
     }
 
-    /// Many nodes that join at once are strangers to each other. Each would connect to all the others.
+    /// True while this node has so few connections that it may search for more peers. Without a limit, many nodes that
+    /// join at once would each connect to all the others, because they are still strangers to each other.
     pub fn may_search(&self) -> bool {
         let is_open = |peer: &&Peer| peer.is_linked() || matches!(peer.attempts.progress, Progress::Connected { .. });
         self.peers.values().filter(is_open).count() < SEARCH_CONNECTIONS_MAX
@@ -266,7 +275,8 @@ impl Planner {
         self.peers.get(id).is_some_and(Peer::is_linked) && self.is_member(id)
     }
 
-    /// The peers of the book that lack a link. Each has a flag that is true if there is little hope for a direct one.
+    /// The peers of the book that lack a direct link. Each has a flag that is true if such a link is unlikely, because
+    /// a dial has failed or no address is known.
     pub fn unlinked_members(&self) -> Vec<(NodeId, bool)> {
         let unlinked =
             self.peers.iter().filter(|(id, peer)| peer.book.is_some() && !peer.is_linked() && self.admits(id));
@@ -381,7 +391,8 @@ impl Planner {
         let urgency = match target {
             _ if is_relayed => Urgency::None,
             Target::Peer(id) if !self.is_seed(id) => self.urgency(),
-            // If all seeds lose their disks and no member dials them, they create a new cluster.
+            // Seeds are retried quickly: if all seeds lose their disks and no member dials them, they create a new
+            // cluster.
             _ => Urgency::Seed,
         };
         let attempts = match target {
@@ -394,7 +405,8 @@ impl Planner {
         attempts.last_error = Some(reason.to_owned());
         // The wait starts when the attempt starts. So the duration of a slow attempt counts as part of the wait.
         let at = match std::mem::take(&mut attempts.is_displaced) {
-            // Each attempt costs the new node there a handshake, and all members may try.
+            // Another node has the peer's address now, so wait as long as possible. Each attempt costs that node a
+            // handshake, and all members may try.
             true => since + self.backoff.wait(u32::MAX, Urgency::None),
             false => since + self.backoff.wait(attempts.failures, urgency),
         };
@@ -411,7 +423,8 @@ impl Planner {
     pub fn on_wrong_peer(&mut self, expected: NodeId, address: &Multiaddr, obtained: NodeId, now: u64) {
         if let Some(peer) = self.peers.get_mut(&expected) {
             peer.found.retain(|found| found != address);
-            // Private addresses repeat in other networks. The wrong host would answer first at each dial.
+            // Drop the address, because private addresses repeat in other networks. The wrong host would answer first
+            // at each dial.
             peer.book.iter_mut().filter(|book| book.len() > 1).for_each(|book| book.retain(|known| known != address));
         }
         for seed in self.seeds.iter_mut().filter(|seed| seed.address == *address) {
@@ -443,8 +456,8 @@ impl Planner {
 
     // Decisions.
 
-    /// Returns the dials that are due, and marks them as in progress. Those that have waited longest come first, so
-    /// that unreachable peers cannot take all turns.
+    /// Returns the dials that are due, and marks them as in progress. The targets that have waited longest come first,
+    /// so that unreachable peers cannot use up the limit on concurrent dials.
     pub fn due(&mut self, now: u64) -> Vec<Dial> {
         self.forget(now);
         let mut due: Vec<_> = self.waiting().filter(|(at, _)| *at <= now).collect();
@@ -548,7 +561,8 @@ impl Planner {
 
     /// Returns a test for the peers that this node dials. It counts the links once for all peers.
     fn dialable(&self) -> impl Fn(&NodeId, &Peer) -> bool {
-        // After a power cut, all members are alone for a moment. Each would dial all the others.
+        // Dial spared members only when no peer of the book is left to try. After a power cut, all members are alone
+        // for a moment, and each would otherwise dial all the others.
         let has_hope = |(id, peer): (&NodeId, &Peer)| {
             peer.book.is_some() && peer.attempts.failures == 0 && self.admits(id) && !peer.addresses().is_empty()
         };

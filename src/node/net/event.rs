@@ -3,15 +3,18 @@
 use folkmoot_core::clock::NodeId;
 pub use folkmoot_core::engine::LinkId;
 
-/// An event of the transport. A process never reuses a link id, even after a restart of the transport. Each link
-/// produces one `LinkUp`, then its `Message`s in the order of each lane, then one `LinkDown`. The `LinkUp` of a
-/// peer's next link comes after the `LinkDown` of the previous one.
+/// An event that the transport reports to the node, such as a new link or a received message. A *link* is the one
+/// long-lived stream with a peer.
+///
+/// Each link produces one `LinkUp`, then its `Message`s, then one `LinkDown`. Messages keep their order within each
+/// lane (control or data). The `LinkUp` of a peer's next link comes after the `LinkDown` of the previous one. A process
+/// never reuses a link id, even after a restart of the transport.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// [`Handle::addresses`](super::Handle::addresses) has changed.
     Listening,
-    /// `address` is the peer's end of the connection. If the peer dialled, the address does not contain the peer's
-    /// listening port.
+    /// A link has opened. `address` is the peer's end of the connection. If the peer dialled, the address does not
+    /// contain the peer's listening port.
     LinkUp {
         /// The other node.
         peer: NodeId,
@@ -22,7 +25,7 @@ pub enum Event {
         /// The highest protocol version that both nodes speak.
         protocol: u16,
     },
-    /// Messages that were in flight are lost.
+    /// A link has ended. Messages that were in flight are lost.
     LinkDown {
         /// The other node.
         peer: NodeId,
@@ -31,7 +34,8 @@ pub enum Event {
         /// What went wrong.
         reason: String,
     },
-    /// Bytes arrive, and more data waits behind them. The event repeats while that lasts.
+    /// The link is slow but alive: bytes arrive, and the peer has more data waiting behind them. The event repeats
+    /// while that lasts.
     Backlog {
         /// The other node.
         peer: NodeId,
@@ -63,7 +67,7 @@ pub enum PeerState {
     Idle,
 }
 
-/// A row of the table of peers.
+/// What the transport knows about one peer: the state of the link, the addresses, the traffic and the last error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerInfo {
     /// The other node.

@@ -1,4 +1,5 @@
-//! Faults that a test injects into links. They act where messages arrive.
+//! Faults that a test injects into links: it can block a peer, or drop or delay the peer's messages. The receiving node
+//! applies them as the messages arrive.
 //!
 //! A node that is down or paused cannot be told about a fault. So a test can also keep the faults in a file. The node
 //! reads that file before it opens a link, and again before it delivers the first message after a pause.
@@ -62,7 +63,8 @@ fn ids<'a>(field: &str, texts: impl ExactSizeIterator<Item = &'a String>) -> Res
     texts.enumerate().map(parse).collect()
 }
 
-/// The treatment of the messages that arrive from a peer now.
+/// What the injected faults do to the messages that now arrive from a peer: end the link, drop the messages, or deliver
+/// them, perhaps with a delay.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fate {
     Blocked,
@@ -71,7 +73,8 @@ pub(super) enum Fate {
     Delivered(Duration),
 }
 
-/// The current faults of a transport.
+/// The network faults that a test has currently injected into this transport, and the file, if any, from which they are
+/// reloaded.
 #[derive(Debug)]
 pub(super) struct Injected {
     /// False if there is neither a fault nor a file. The links then take no lock.
@@ -128,7 +131,8 @@ fn replace(faults: &mut LinkFaults, new: LinkFaults, shared: &Shared) {
     *faults = new;
 }
 
-/// A file with a [`Block`] as JSON.
+/// The file in which a test keeps the link faults of a node, so that it can change them while the node is down or
+/// paused. It contains a [`Block`] as JSON.
 #[derive(Debug)]
 struct FaultsFile {
     path: PathBuf,
@@ -146,7 +150,8 @@ impl FaultsFile {
     }
 }
 
-/// The messages of one link that have arrived, but are not due yet.
+/// The received messages of one link that an injected delay holds back. They are delivered in order, each when its
+/// delay has passed.
 #[derive(Debug, Default)]
 pub(super) struct Delayed {
     /// Each event has its time and its size.

@@ -25,7 +25,8 @@ const PREFIX_BYTES: usize = 4;
 const COMPRESSED_HEADER_BYTES: usize = 12;
 const COMPRESSED: u8 = Kind::Compressed as u8;
 
-/// The meaning of a frame's flags.
+/// The type of a frame, as the flags byte in its header gives it: messages, a piece of a larger frame, or a signal for
+/// flow control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Plain,
@@ -78,7 +79,8 @@ pub(super) struct Encoder {
     compressor: Compressor,
 }
 
-/// The numbers of a finished frame, for the statistics.
+/// The sizes of an encoded frame, and whether compression was tried and made it smaller. The traffic statistics add
+/// these up.
 #[derive(Debug)]
 pub(super) struct Encoded {
     pub wire_bytes: usize,

@@ -19,6 +19,9 @@ use super::protocol::ProtocolMismatch;
 use super::shared::Shared;
 use super::statistics::Statistics;
 
+/// The node's handle to the running transport. With it, the node sends messages, closes links, says which peers to
+/// dial, and reads the state of the connections.
+///
 /// A handle is cheap to clone. All its methods except `shutdown` return at once. The transport stops when the receiver
 /// of its events is dropped, not when the handles are dropped.
 #[derive(Debug, Clone)]
@@ -87,8 +90,8 @@ impl Handle {
         sent
     }
 
-    /// Closes the links with the longest queues until all queues fit into their budget. It counts them only when the
-    /// bytes that were added since the last count could exceed the budget.
+    /// Closes the links with the longest queues until all queues fit into their budget. It adds up the queues only when
+    /// the bytes that were queued since the last count could exceed the budget.
     fn keep_budget(&self, added: usize) {
         let (max, mut total) = (self.shared.config.limits.queues_bytes_max, self.shared.queued_bytes_bound.lock());
         *total += added;
@@ -240,7 +243,7 @@ impl Handle {
         self.shared.reachability.subscribe()
     }
 
-    /// Sets the members that this node may ask for circuits.
+    /// Sets the members that this node may use as relays, each with its rank.
     pub fn set_relays(&self, relays: BTreeMap<NodeId, RelayRank>) {
         let mut known = self.shared.relays.lock();
         if *known != relays {
@@ -249,7 +252,8 @@ impl Handle {
         }
     }
 
-    /// Sets the members that a voter reaches, although this node does not. They get circuits even without a NAT.
+    /// Sets the members that a voter reaches, although this node does not. This node connects to them through a relay,
+    /// even if it is not behind a NAT.
     pub fn set_hidden(&self, members: BTreeSet<NodeId>) {
         let mut known = self.shared.hidden.lock();
         if *known != members {

@@ -1,8 +1,8 @@
 //! Limits the incoming handshakes. Anyone can start a handshake, so the limit must not let strangers keep members out.
 //!
-//! There is room for each node that may connect and has not yet. So the members of a restarted voter do not end each
-//! other's handshakes. At the limit, a new connection is still accepted. It replaces the oldest handshake of the host
-//! that has the most.
+//! The limit has room for each node that may connect and has not yet. So when a voter restarts and all members dial it
+//! at once, they do not push out each other's handshakes. At the limit, a new connection is still accepted. It replaces
+//! the oldest handshake of the host that has the most handshakes running.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,7 +21,8 @@ use tokio::sync::oneshot;
 use super::address::ip;
 use super::shared::Shared;
 
-/// Passes everything on to `inner`, and ends the incoming handshakes that exceed [`Shared::handshakes_max`].
+/// A wrapper around a libp2p transport that limits the concurrent incoming handshakes. It ends those that exceed
+/// [`Shared::handshakes_max`], and passes everything else on to `inner`.
 pub(super) struct Limited<O> {
     inner: Boxed<O>,
     running: Handshakes,
@@ -73,7 +74,8 @@ async fn until_replaced<O>(
     }
 }
 
-/// The host of each handshake, the oldest first. Dropping the sender ends the handshake.
+/// The incoming handshakes that are running, the oldest first. Each has the IP address of the remote host, and a sender
+/// that cancels the handshake when it is dropped.
 #[derive(Default)]
 struct Handshakes(Vec<(Option<IpAddr>, oneshot::Sender<()>)>);
 

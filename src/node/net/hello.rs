@@ -24,7 +24,8 @@ use libp2p::{Stream, StreamProtocol};
 
 use super::protocol::{OFFER_BYTES, ProtocolMismatch, Protocols};
 
-/// The name has no version. If libp2p refused a name, neither node would learn the versions of the other.
+/// The libp2p protocol name of a link. It has no version, because if libp2p refused a name, neither node would learn
+/// the versions of the other.
 const PROTOCOL: StreamProtocol = StreamProtocol::new("/folkmoot/link");
 const MAGIC: [u8; 4] = *b"fkm1";
 const HELLO_BYTES: usize = 24;
@@ -34,6 +35,8 @@ pub(super) const GREETING_MAX: Duration = Duration::from_secs(5);
 /// A random name for a link, chosen by the opener and known to both ends. 0 stands for no link.
 pub(super) type Nonce = u64;
 
+/// A message of the greeting in which two nodes agree whether a new stream becomes their link, or their current link
+/// stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hello {
     /// From the opener: `nonce` names the new link, and `current` names the link that it would replace.
@@ -86,8 +89,10 @@ impl Hello {
     }
 }
 
-/// Exchanges greetings on a new stream, as a libp2p upgrade. The opener sends `nonce` and `current`. The acceptor sends
-/// only its offer here, because [`Pairing`](super::pairing::Pairing) decides on its answer.
+/// The libp2p upgrade that exchanges the greetings on a new stream, before the stream can become the link between two
+/// nodes. The node that opens the stream sends `nonce` and `current`, the ids of the new link and of its current one.
+/// The accepting node sends only its range of protocol versions here, because [`Pairing`](super::pairing::Pairing)
+/// decides on its answer.
 ///
 /// The crate `libp2p-stream` is not suitable here. It picks any connection of a peer, even one that is dead at the
 /// other end. It does not report on which connection a stream arrived. It drops streams that are not accepted quickly.
@@ -99,7 +104,8 @@ pub(super) struct Greet {
     pub current: Nonce,
 }
 
-/// What the peer has said on a new stream.
+/// The outcome of the greeting on a new stream: the peer's valid message with the agreed protocol version, no common
+/// version, or invalid bytes.
 #[derive(Debug)]
 pub(super) enum Greeting {
     Valid { stream: Stream, hello: Hello, protocol: u16 },

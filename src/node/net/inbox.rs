@@ -12,6 +12,7 @@ const EVENT_BYTES: usize = 128;
 /// An event and a permit. The permit reserves space in the inbox until the node receives the event.
 type Waiting = (Event, Option<OwnedSemaphorePermit>);
 
+/// The sending end of the bounded channel on which the links pass their events to the node.
 #[derive(Debug)]
 pub(super) struct Inbox {
     sender: mpsc::Sender<Waiting>,
@@ -19,7 +20,8 @@ pub(super) struct Inbox {
     bytes_max: usize,
 }
 
-/// The node's end of the channel.
+/// The receiving end of the transport's event channel. The node reads received messages and the changes of its links
+/// from it.
 #[derive(Debug)]
 pub struct Events {
     pub(super) receiver: mpsc::Receiver<Waiting>,
@@ -32,7 +34,7 @@ impl Events {
     }
 }
 
-/// The node dropped its end of the channel.
+/// The error that an event cannot be queued, because the node has dropped the receiving end of the event channel.
 #[derive(Debug)]
 pub(super) struct Closed;
 

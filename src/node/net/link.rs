@@ -4,8 +4,9 @@
 //! reports `LinkUp` and `LinkDown`. It reports `LinkDown` only after the reader has stopped, so the events keep their
 //! order.
 //!
-//! A link keeps no buffer from one frame to the next. Sooner or later, each link carries a catch-up, so a node with many
-//! links would grow for hours.
+//! A link keeps no buffer from one frame to the next. Sooner or later, each link carries the large messages of a
+//! catch-up (an anti-entropy session). If the links kept those buffers, the memory of a node with many links would grow
+//! for hours.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -39,7 +40,8 @@ const LOST_GRACE: Duration = Duration::from_millis(500);
 const PROBES_MAX: usize = 4_096;
 const CLOSED: &str = "the peer closed the link";
 
-/// The shared context of all links. Each restart of the transport creates a new `Run`.
+/// The context that the tasks of all links share: the transport's state, the channels on which they report, and the
+/// signal that closes them. Each restart of the transport creates a new `Run`.
 #[derive(Debug, Clone)]
 pub(super) struct Run {
     pub shared: Arc<Shared>,
@@ -51,7 +53,8 @@ pub(super) struct Run {
     pub _alive: mpsc::Sender<()>,
 }
 
-/// A stream that both ends have agreed to use for a link.
+/// Everything that is needed to start a link: the stream that both nodes have agreed to use for it, the peer, and the
+/// protocol version.
 #[derive(Debug)]
 pub(super) struct Start {
     pub peer: NodeId,
@@ -253,7 +256,7 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
         let delay = match fate() {
             Fate::Blocked => return End::plain(BLOCKED),
             Fate::Muted => None,
-            // The messages of a link have no gaps.
+            // A link must not deliver messages after a gap, so it ends once it has dropped some.
             Fate::Delivered(_) if has_dropped => return End::plain(UNMUTED),
             Fate::Delivered(delay) => Some(delay),
         };
@@ -325,7 +328,7 @@ async fn read_body(
         }
         body.extend_from_slice(&arrived[..count]);
         reader.consume_unpin(count);
-        // A large control message holds up the heartbeats.
+        // A large control message holds up the heartbeats behind it, so tell the node that bytes still arrive.
         if body.len() < bytes && since.get_or_insert_with(Instant::now).elapsed().as_millis() >= BACKLOG_MS.into() {
             since = Some(Instant::now());
             on_backlog();

@@ -45,6 +45,7 @@ pub(super) struct Traffic {
     pub bytes_out: Counter,
 }
 
+/// The sending end of one link: its send queue, which is limited in bytes, and the signal that closes the link.
 #[derive(Debug)]
 pub(super) struct LinkSender {
     pub link: LinkId,
@@ -56,7 +57,8 @@ pub(super) struct LinkSender {
     queue_bytes_max: usize,
 }
 
-/// The probes and echoes that the reader has got, and the writer has not handled yet.
+/// Counts the flow control frames that a link's reader task has received, and its writer task has not handled yet. The
+/// writer answers each probe with an echo, and uses each echo to adjust its send window.
 #[derive(Debug, Default)]
 pub(super) struct Signals {
     pub probes: AtomicUsize,

@@ -5,9 +5,10 @@
 //! receives [`Event`]s.
 //!
 //! A **link** is one long-lived stream with one peer, numbered by a [`LinkId`]. Two nodes can have several connections
-//! with each other, but at most one link. They agree on which connection carries the link ([`hello`]). The messages of
-//! a lane arrive in order, after the `LinkUp` and before the `LinkDown`. When a link breaks, the messages in flight are
-//! lost. The layer above asks for them again. Control overtakes data ([`outbox`], [`window`]).
+//! with each other, but at most one link. They agree on which connection carries the link ([`hello`]). A link has two
+//! *lanes*, control and data, and control messages overtake waiting data ([`outbox`], [`window`]). The messages of a
+//! lane arrive in order, after the `LinkUp` and before the `LinkDown`. When a link breaks, the messages in flight are
+//! lost, and the layer above asks for them again.
 //!
 //! An idle link sends almost nothing, so the transport does not notice that its connection is dead. The node must send
 //! something from time to time, and call [`Handle::close`] if the peer stays silent.

@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 
 use super::address::ADDRESSES_MAX;
 
-/// Resolves names to IP addresses, and passes everything else on to `inner`.
+/// A wrapper around a libp2p transport that resolves the host name in an address at each dial. It passes everything
+/// else on to `inner`.
 pub(super) struct Named<O> {
     inner: Arc<Mutex<Boxed<O>>>,
 }

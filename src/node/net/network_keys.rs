@@ -12,10 +12,12 @@ use crate::secret::Secret;
 
 /// A notice that the key is retired counts for this long. That is twice the longest wait between two dials.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(60);
-/// A node that misses members dials them every second. So after this silence, it has stopped or has got the key.
+/// How long a host is reported after it has dialled with a retired key. A node that misses members dials them every
+/// second. So after this much silence, the host has stopped or has got the new key.
 const OLD_KEY_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The pre-shared keys of a private network.
+/// The pre-shared keys that admit a node to a private network: the current key, and the next and retired keys of a key
+/// rotation.
 #[derive(Debug, Clone, Default)]
 pub struct NetworkKeys {
     /// The node dials with this key, and accepts it.

@@ -1,5 +1,6 @@
-//! Decides which bytes a link writes next. Control leaves at once. Data leaves as the [`Window`] allows, in pieces if
-//! necessary, so that control can pass between them.
+//! Decides which bytes a link writes next, so that control messages such as heartbeats and votes do not wait behind
+//! bulk data. Control messages leave at once. Data leaves as the send [`Window`] allows, in pieces if necessary, so
+//! that control messages can pass between the pieces.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,6 +14,8 @@ use super::link_sender::{Queued, Traffic};
 use super::shared::Shared;
 use super::window::{Turn, Window};
 
+/// Turns the queued messages of one link into the frames to write next. It sends control messages at once, and holds
+/// data back until the send window has room.
 #[derive(Debug)]
 pub(super) struct Outbox {
     pub window: Window,
@@ -117,7 +120,8 @@ impl Outbox {
         Some(bytes)
     }
 
-    /// A large frame compresses better, but the peer gets no message before the whole frame. So it takes a few pieces.
+    /// Encodes the next waiting messages as one frame. A large frame compresses better, but the peer gets no message
+    /// before the whole frame has arrived. So messages are added only up to the size of a few pieces.
     fn begin_frame(&mut self, room: usize) -> Option<Begun> {
         let Queued { message, mut permit, .. } = self.waiting.pop_front()?;
         self.encode(&message);

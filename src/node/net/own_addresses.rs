@@ -18,7 +18,7 @@ pub(super) struct OwnAddresses {
     listening: Vec<(usize, Multiaddr)>,
     /// True if the host has got or lost an address since the last call of `settle`.
     has_changed: bool,
-    /// The addresses of the listeners in the last news.
+    /// The addresses of the listeners, as they were last reported to the node.
     reported: Vec<Multiaddr>,
     /// Other addresses at which a peer has reached this node, the newest first.
     observed: Vec<Multiaddr>,
@@ -54,7 +54,8 @@ impl OwnAddresses {
         if self.is_listener_reached { [listening, self.external()] } else { [self.external(), listening] }.concat()
     }
 
-    /// Has the listeners even beside advertised addresses, because many routers forward no port from the inside.
+    /// The addresses at which a peer should dial this node back. They include the listeners even if addresses are
+    /// advertised, because many routers forward no port from the inside.
     pub fn to_test(&self) -> Vec<String> {
         self.external().iter().chain(self.listening()).map(Multiaddr::to_string).collect()
     }
@@ -71,7 +72,7 @@ impl OwnAddresses {
     }
 
     /// Puts the addresses back into the order of the host's interfaces. Discovery and join strings prefer the first
-    /// address, so a new lease of the uplink must not stay behind the bridges of containers.
+    /// address, so a new DHCP address of the uplink must not stay behind the addresses of container bridges.
     pub fn settle(&mut self, interfaces: impl FnOnce() -> Vec<IpAddr>) {
         if !std::mem::take(&mut self.has_changed) {
             return;
@@ -92,7 +93,8 @@ impl OwnAddresses {
         self.reported.clear();
     }
 
-    /// A peer has reached this node at this address. A name or a loopback address may mean another host elsewhere.
+    /// Notes that a peer has reached this node at this address. A name or a loopback address is not announced, because
+    /// it may mean another host elsewhere.
     pub fn on_observed(&mut self, text: &str) {
         let Some(Ok((address, _))) = address::dialable(text).as_deref().map(address::parse) else { return };
         if self.listens_on(&address) && !is_loopback(&address) && !self.is_listener_reached {

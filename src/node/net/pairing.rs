@@ -61,7 +61,7 @@ struct Connection {
     tried: bool,
 }
 
-/// The other end of a connection.
+/// The peer at the other end of a connection: its ids, its address, and whether this node has dialled it directly.
 #[derive(Debug)]
 pub(super) struct Remote {
     pub peer: NodeId,
@@ -87,12 +87,15 @@ struct Attempt {
     since: Instant,
 }
 
-/// A stream after the greeting, with its protocol version.
+/// A stream on which the two nodes have exchanged their greetings, with the protocol version that they agreed on.
 type Greeted = (Stream, u16);
 
-/// Opens and accepts streams on one connection, and exchanges the greetings.
+/// The libp2p handler of one connection. It opens and accepts the streams for links, and exchanges the greetings on
+/// them.
 type Handler = OneShotHandler<Greet, Greet, Greeting>;
 
+/// The libp2p behaviour that admits or refuses connections, and chooses for each peer the one connection that carries
+/// the link.
 #[derive(Debug)]
 pub(super) struct Pairing {
     run: Run,
@@ -412,7 +415,8 @@ impl Pairing {
         self.attempts.insert(peer, Attempt { connection: *id, nonce, since: Instant::now() });
     }
 
-    /// The connection stays for [`LINKLESS_MAX`]. So the peer can read our offer, and the next attempt waits.
+    /// Refuses a peer without a common protocol version. The connection stays open for [`LINKLESS_MAX`], so that the
+    /// peer can read this node's versions, and so that the next attempt waits.
     fn on_incompatible(&mut self, id: ConnectionId, peer: NodeId, mismatch: ProtocolMismatch) {
         self.drop_attempt(id);
         self.run.shared.counters.refused.add(1);

@@ -32,7 +32,7 @@ const WRITE_BYTES_MAX: usize = 64 << 10;
 
 type Nonce = [u8; 24];
 
-/// An encrypted connection.
+/// A connection of a private network: it wraps a socket, and encrypts all bytes with the pre-shared key (XSalsa20).
 pub(super) struct Private<S> {
     socket: S,
     incoming: XSalsa20,
@@ -41,7 +41,7 @@ pub(super) struct Private<S> {
     unread: &'static [u8],
     /// Encrypted bytes that the socket has not taken yet.
     unsent: Vec<u8>,
-    /// Set at a dialler, as long as the answer may be the notice.
+    /// Set on the dialling side, as long as the answer may still be the notice that its key is retired.
     watch: Option<NoticeWatch>,
 }
 

@@ -1,7 +1,8 @@
 //! The versions of the protocol between nodes. A version covers all that follows the greeting on a link.
 //!
-//! Each node offers a range of versions, and a link has the highest version in both ranges. Without a common version
-//! there is no link. The bytes of an offer must never change: they let any two versions say why they refuse each other.
+//! Each node offers a range of versions, and a link uses the highest version in both ranges. Without a common version
+//! there is no link. The encoding of the offer must never change, so that any two releases can say why they refuse each
+//! other.
 
 use std::fmt;
 
@@ -10,7 +11,8 @@ use folkmoot_core::engine::message::{PROTOCOL, PROTOCOL_OF_0_4};
 const MAGIC: [u8; 4] = *b"fkmv";
 pub(super) const OFFER_BYTES: usize = 8;
 
-/// A range of protocol versions. It includes both ends.
+/// The range of versions of the peer protocol that a node speaks, including both ends. Two nodes use the highest
+/// version in both of their ranges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Protocols {
     /// The lowest version.

@@ -30,9 +30,11 @@ use super::statistics::Counters;
 /// A peer can report any text as its version. Real versions are much shorter.
 const VERSION_BYTES_MAX: usize = 64;
 
-/// The addresses of a peer as texts, and those of them that are worth dialling.
+/// One peer's entry in the address book: its addresses as the node gave them, and the parsed ones that are worth
+/// dialling.
 type BookEntry = (Vec<String>, Vec<Multiaddr>);
 
+/// The state that the transport's handle, its swarm loop and its links share. It survives a restart of the loop.
 pub(super) struct Shared {
     pub config: Config,
     /// `None` if this network has no key. A running transport can replace its key, but cannot add or remove it.
@@ -57,7 +59,8 @@ pub(super) struct Shared {
     pub strangers: AtomicUsize,
     /// The current limit of incoming handshakes. The loop updates it.
     pub handshakes_max: AtomicUsize,
-    /// The send queues together hold at most this many bytes. Each message adds to it, and only a count lowers it.
+    /// An upper bound on the bytes in all send queues. Each queued message raises it, and it falls only when the queues
+    /// are counted again.
     pub queued_bytes_bound: Mutex<usize>,
     pub counters: Counters,
     pub faults: Injected,

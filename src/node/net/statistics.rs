@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Totals since the process started, over all links and all restarts of the transport.
+        /// A snapshot of the transport's traffic and connection counters. They are totals since the process started,
+        /// over all links and all restarts of the transport.
         #[derive(Debug, Clone, Copy)]
         pub struct Statistics {
             $($(#[$doc])* pub $name: u64,)*

@@ -1,5 +1,6 @@
-//! The loop that owns the swarm. It passes the events of libp2p to the planner, the pairing and the node, and carries
-//! out what they decide.
+//! The event loop of the transport, which owns the libp2p swarm. It passes the events of libp2p to the planner (which
+//! decides whom to dial), to the pairing (which chooses the connection for each link) and to the node, and carries out
+//! what they decide.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -174,7 +175,8 @@ impl Loop {
             && self.shared.addresses.lock().is_settled()
     }
 
-    /// Leaves a handshake for each node that may still connect.
+    /// Sets the limit of incoming handshakes, with room for each node that may still connect, and publishes the number
+    /// of strangers.
     fn set_limits(&mut self, members: usize, connections: usize) {
         let free = (members + self.shared.config.limits.strangers_max).saturating_sub(connections);
         let (handshakes_max, strangers) = (free.max(PENDING_MAX as usize), self.pairing().stranger_count());

@@ -1,4 +1,5 @@
-//! Builds the libp2p swarm: TCP or a circuit, the pre-shared key, noise, yamux, and the behaviours on top.
+//! Builds the libp2p swarm from its layers: TCP or a relayed connection (a *circuit*), the pre-shared key, Noise,
+//! yamux, and the behaviours on top.
 
 use std::io;
 use std::time::Duration;
@@ -37,7 +38,8 @@ pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// Streams that are being closed also count. Each stream may buffer 256 KiB of unread data. Half of the streams may be
 /// new streams whose greeting is not complete. Each circuit is a stream too, also while it is being asked for.
 const STREAMS_MAX: usize = 128 + CIRCUITS_PER_MEMBER_MAX;
-/// A peer reports its new addresses at once. So the regular question only repairs a lost report.
+/// The interval of libp2p's `identify` requests. It can be long, because a peer reports its new addresses at once, and
+/// the request only repairs a lost report.
 const IDENTIFY_EVERY: Duration = Duration::from_secs(1_800);
 /// mDNS opens two sockets for each IPv4 address of the host, and each address answers the queries of all others. A host
 /// in Kubernetes can have thousands of addresses.

@@ -1,4 +1,5 @@
-//! Limits the data that a link has in the network, so that control messages find short queues.
+//! The send window of a link. It limits the bulk data in flight, so that control messages such as heartbeats do not
+//! wait in long queues in the network.
 //!
 //! TCP fills every buffer on its way: in the kernel, in routers and in relays. A socket option shortens only the first.
 //! So the writer sends *probes* between its data, the other end echoes them, and the window follows their delay. The
@@ -16,19 +17,22 @@ const PIECE_BYTES_MAX: usize = 64 << 10;
 const FIRST_BYTES: usize = 4 << 10;
 /// Enough for 1 Gbit/s with a round trip of 130 ms.
 const BYTES_MAX: usize = 16 << 20;
-/// The target delay is 1.5 times that of the empty link, plus this time. A decision needs two round trips.
+/// The target delay is 1.5 times that of the empty link, plus this time. It is short, because a decision of the voters
+/// needs two round trips.
 const QUEUE_US: u64 = 20_000;
 /// A busy host delays single echoes. Only a delay that lasts this long is a queue.
 const LATE_US: u64 = 100_000;
 /// A window that was not needed for this long is halved, because the link may have changed (RFC 2861).
 const QUIET_US: u64 = 1_000_000;
-/// A delay may come from a new route or from other programs. A smaller window then starves the link. So a busy link
-/// runs empty at each multiple of this time, and is measured again, as in BBR. All links do that together, so that none
-/// takes the queue of another for its own base.
+/// A longer delay may come from a new route or from other programs, and a smaller window would then starve the link. So
+/// at each multiple of this time, a busy link drains and measures its base round trip again, as in BBR. All links do so
+/// together, so that none mistakes the queue of another link for its own base delay.
 const MEASURE_US: u64 = 10_000_000;
 /// Timers are not more exact than this.
 const TIMER_US: u64 = 1_000;
 
+/// The delay-based send window of one link. It limits the bytes of bulk data in flight, and adapts that limit to the
+/// round-trip time of probes.
 #[derive(Debug)]
 pub(super) struct Window {
     bytes: f64,
@@ -46,7 +50,8 @@ pub(super) struct Window {
     late: Option<(u64, usize)>,
     /// The time of the next measurement of `base_us`, and the number of probes that it has sent.
     measurement: Option<(u64, u8)>,
-    /// Pieces that are written at the same time are encrypted as one, and their echoes come late. So they are spread.
+    /// The time until which the pieces sent so far are paced. Pieces are spread out, because those that are written at
+    /// the same time are encrypted as one, and their echoes come late.
     paced_us: u64,
 }
 
@@ -57,7 +62,8 @@ struct Probe {
     bytes: usize,
 }
 
-/// What the writer may do with waiting data.
+/// The send window's answer to a link's writer that has data waiting: send some bytes, send a probe to measure the
+/// round trip, or wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Turn {
     /// Send up to this many bytes, and call [`Window::on_sent`].

@@ -1,4 +1,5 @@
-//! Reads, verifies, exports and imports audits.
+//! Reads, verifies, exports and imports audit logs. Each node keeps its own *audit*: a signed hash chain of records
+//! about events, conflicts and decisions.
 
 use folkmoot_contract::{ParseError, RollbackPoint, Time};
 use folkmoot_core::clock::NodeId;
@@ -34,7 +35,8 @@ pub enum AuditError {
     Broken(#[from] Broken),
 }
 
-/// The signed log of events, conflicts and decisions. A `node` argument selects the imported audit of another node.
+/// The handle for a node's audit log: the signed hash chain that records events, conflicts and decisions. A method with
+/// a `node` argument can also read the log of another node, if that log was imported here.
 #[derive(Clone, Debug)]
 pub struct Audit {
     node: DataNode,

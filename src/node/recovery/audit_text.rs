@@ -1,14 +1,15 @@
-//! Turns the records of the audit into sentences. They name no time of day, because the time zone is unknown.
+//! Turns the records of the audit log into sentences for people. The sentences name no time of day, because the
+//! reader's time zone is unknown.
 
 use folkmoot_core::history::audit::{HOSTS, Kind, Record};
 use folkmoot_fleet::vms::ONE_HOST;
 use serde_json::Value as Json;
 
-/// A sentence names this many hosts.
+/// A sentence names at most this many hosts, and counts the others.
 const NAMES_MAX: usize = 8;
 /// Values and other details are cut to this number of characters.
 const BRIEF_CHARS: usize = 120;
-/// A sentence tells the age of a move that has arrived later than this.
+/// If the move of a VM was recorded more than this long after it happened, the sentence says how much earlier it was.
 const LATE_MS: u64 = 10_000;
 
 /// `by` is the name of the record's actor.

@@ -1,4 +1,4 @@
-//! Starts a node from a checkpoint, as the first member of a new cluster. See [`Builder::restore`].
+//! Disaster recovery: starts a node from a checkpoint, as the first member of a new cluster. See [`Builder::restore`].
 //!
 //! [`Builder::restore`]: crate::Builder::restore
 
@@ -87,8 +87,8 @@ pub(crate) fn tell_about_clients(keeps_ca: bool) {
     }
 }
 
-/// The old history does not record that the writes after the checkpoint were lost. So its answers would be wrong, and
-/// look complete.
+/// Moves the history of the lost cluster aside. That history does not record that the writes after the checkpoint were
+/// lost, so its answers would be wrong, and look complete.
 pub(crate) fn set_old_history_aside(data_dir: &Path) -> Result<(), RunError> {
     let failed =
         |error| format!("cannot move the old history in {} ({error}): use an empty --data-dir", data_dir.display());
@@ -100,7 +100,7 @@ pub(crate) fn set_old_history_aside(data_dir: &Path) -> Result<(), RunError> {
 
 pub(crate) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>) -> Result<Replica, RunError> {
     let now = Now { wall_ms: wall_ms(), mono_us: 0 };
-    // Tokens start at a number that depends on this second. No later restore may begin in the same second.
+    // Fencing tokens start at a number that depends on this second. No later restore may begin in the same second.
     let next_second = tokio::time::sleep(Duration::from_millis(1_000 - now.wall_ms % 1_000));
     let Header { id, documents, quorum, missing, .. } = checkpoint.header();
     tracing::info!(id, documents, "restoring a checkpoint as a new cluster");

@@ -1,4 +1,5 @@
-//! Backups and evidence: checkpoints, the restore of a lost cluster, and the audit.
+//! Backups and the audit: checkpoints of the whole state, the restore of a lost cluster from a checkpoint, and the
+//! signed log of events, conflicts and decisions.
 
 pub(crate) mod audit;
 mod audit_text;

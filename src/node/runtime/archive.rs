@@ -1,4 +1,6 @@
-//! Runs the [`archive`](folkmoot_core::history::archive) of a node. A separate thread does the upkeep and talks to peers.
+//! Runs the [`archive`](folkmoot_core::history::archive) of a node: the history of past ops, from which documents can
+//! be read as they were at an earlier time. A separate thread merges and deletes its files, and fetches missing ops
+//! from peers.
 
 use std::collections::VecDeque;
 use std::panic::resume_unwind;
@@ -26,7 +28,8 @@ const TICK: Duration = Duration::from_secs(1);
 const IDLE_TICK: Duration = Duration::from_secs(5);
 /// Longer than [`PATIENCE_MS`], so that a gap is closed before the thread slows down.
 const IDLE_AFTER: Duration = Duration::from_secs(15);
-/// A tick deletes the history up to one base. While space is short, or merges wait, the next one follows sooner.
+/// One tick deletes old history only up to the next base snapshot. So while space is short, or merges wait, the next
+/// tick follows after this shorter interval.
 const URGENT_TICK: Duration = Duration::from_millis(50);
 /// A node that leaves asks at this interval whether a peer has its ops.
 const HANDOVER_EVERY: Duration = Duration::from_millis(50);
@@ -39,6 +42,7 @@ const MEMORY_BYTES_MAX: u64 = 64 << 20;
 /// The size of new ops is unknown before they are saved. This estimate gives their write another minute.
 const NEW_BYTES: usize = 16 << 20;
 
+/// A request to the history thread, which maintains the archive of past ops.
 pub(crate) enum Request {
     Message {
         peer: NodeId,
@@ -47,14 +51,16 @@ pub(crate) enum Request {
     /// Fetch missing ops now. The sender is dropped when the peers have nothing more.
     Fetch(oneshot::Sender<()>),
     Query(Selection, HybridTime, oneshot::Sender<Result<Box<View>, ArchiveError>>),
-    /// A catch-up has left a gap. The writer of its ops may be gone in a second.
+    /// A catch-up has left a gap in the history. Fetch the missing ops soon, because their writer may be gone in a
+    /// second.
     Gap,
     /// See [`Exchange::hand_over`].
     HandOver(Vec<NodeId>, oneshot::Sender<bool>),
     Stop,
 }
 
-/// The archive, and the channel to its thread.
+/// The runtime's handle to the archive of past ops: the archive itself, its size and current problems, and the channel
+/// to the thread that maintains it.
 pub(crate) struct Archiver {
     pub archive: Archive,
     pub requests: mpsc::SyncSender<Request>,
@@ -63,7 +69,8 @@ pub(crate) struct Archiver {
     health: Mutex<Health>,
 }
 
-/// The current problems of the history.
+/// The current problems of the archive of past ops, which the node reports in its status: failed saves, damaged files,
+/// and history that was deleted early for lack of room.
 #[derive(Default)]
 struct Health {
     /// The error of the last save, and the time for the next attempt.
@@ -129,7 +136,7 @@ impl Archiver {
 
     /// Repeats a failed save, and notes the problems.
     fn check_health(&self, node: &Runtime, upkeep: &Upkeep) {
-        // An idle node does not flush, and the log no longer has these ops.
+        // Only a retry saves these ops, because an idle node does not flush, and the log no longer has them.
         if self.health.lock().unsaved.as_ref().is_some_and(|(due, _)| *due <= Instant::now()) {
             node.watchdog.watch(Operation::History, self.write_bytes(), || self.save(node, &|| ()));
         }

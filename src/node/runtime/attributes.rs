@@ -12,9 +12,10 @@ use folkmoot_core::engine::{Liveness, Replica};
 use crate::net::RelayRank;
 use crate::runtime::handle::Runtime;
 
-/// While members are unreachable, the node looks at this interval whether a voter reaches them.
+/// While members are unreachable, the node checks at this interval whether a voter reaches them.
 const LOOK: Duration = Duration::from_secs(1);
-/// That must hold at this many looks in a row, because the voters notice the end of a member a little later.
+/// A member counts as reachable only through a voter after this many such checks in a row, because the voters notice a
+/// little later than this node that a member has failed.
 const HIDDEN_LOOKS: u32 = 4;
 
 /// Runs until the node stops.
@@ -65,7 +66,8 @@ async fn follow_reachability(node: &Runtime) {
     }
 }
 
-/// The peers that this node may ask for circuits. A spare link does not count, because it will be closed.
+/// The peers that this node may use as relays. A peer with which it needs no link does not count, because that link
+/// will be closed.
 pub(crate) fn relays(replica: &Replica) -> BTreeMap<NodeId, RelayRank> {
     let is_reachable = |node: &NodeId| replica.membership().attributes(node).reachability == Reachability::Reachable;
     let rank = |peer: &NodeId| match replica.members().get(peer) {

@@ -1,4 +1,5 @@
-//! Names the resource that limits the writes of this node now.
+//! Finds the resource that currently limits the writes of this node, such as the store, the CPU or the replica's lock,
+//! and reports it in the metrics.
 
 use std::num::NonZero;
 use std::sync::{LazyLock, OnceLock};

@@ -28,10 +28,12 @@ const COMPACTION_FACTOR: u64 = 4;
 /// A larger flush counts as this size. It comes from a catch-up, and the next flush must not wait for long.
 const COUNTED_BYTES_MAX: usize = 64 << 20;
 
-/// A conversion pauses unless the disk has this much to spare. Each of its steps needs far less.
+/// The conversion of a store from its older layout pauses unless the disk has this much to spare. Each of its steps
+/// needs far less.
 const CONVERSION_SPARE_BYTES: i64 = 64 << 20;
 
-/// A queue has at most one job, because the replica waits for its result.
+/// A write that waits for the log thread or the store thread, with the ticket under which its result is reported. A
+/// thread's queue has at most one job, because the replica waits for the result.
 struct Job<T> {
     ticket: Ticket,
     write: Arc<T>,
@@ -53,7 +55,8 @@ impl<T> Job<T> {
     }
 }
 
-/// Reports the result of a write when it is dropped. So the result also arrives if the runtime of its task has stopped.
+/// A guard that reports the result of a disk write to the replica when it is dropped. So the result also arrives if the
+/// tokio runtime that should run the reporting task has stopped.
 struct Done {
     node: Arc<Runtime>,
     ticket: Ticket,
@@ -66,7 +69,8 @@ impl Drop for Done {
     }
 }
 
-/// Passes writes to the threads.
+/// The runtime's handle to the two disk threads. It queues commits for the thread of the write-ahead log, and flushes
+/// for the thread of the store.
 pub(crate) struct Disk {
     queues: Mutex<Option<Queues>>,
     closed: watch::Receiver<bool>,
@@ -78,7 +82,8 @@ struct Queues {
     flushes: mpsc::Sender<Job<Flush>>,
 }
 
-/// The other ends of the channels in [`Disk`].
+/// The ends of the channels in [`Disk`] that belong to the log thread and the store thread. `DiskThreads::start` takes
+/// them when it spawns these threads.
 pub(crate) struct DiskThreads {
     appends: mpsc::Receiver<Job<Append>>,
     flushes: mpsc::Receiver<Job<Flush>>,
@@ -185,7 +190,8 @@ impl DiskThreads {
     }
 }
 
-/// The sizes of a flush that has succeeded.
+/// The size of a successful flush to the store, and the size of the whole state at that flush. They decide how much
+/// compaction follows.
 #[derive(Clone, Copy)]
 struct Flushed {
     bytes: usize,

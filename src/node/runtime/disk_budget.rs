@@ -1,10 +1,11 @@
-//! One budget for the store, the log, the history and the checkpoints in the data directory.
+//! Shares the disk space of the data directory among the store, the write-ahead log, the history and the checkpoints.
 //!
-//! The store and the log take what they need. The others keep a quarter of the budget and of the disk free for them,
-//! and room for the next full checkpoint. Old history yields first, and then old checkpoints. The newest good
-//! checkpoint stays, even if the node must refuse writes.
+//! The store and the log take what they need. The history and the checkpoints leave a quarter of the budget and of the
+//! disk free for those two, and room for the next full checkpoint. When space is short, old history is deleted first,
+//! and then old checkpoints. The newest good checkpoint stays, even if the node must refuse writes.
 //!
-//! Deleting documents alone frees nothing. So once space has been short, each halving of the state starts a [`Relief`].
+//! Deleting documents frees no disk space by itself. So once space has been short, a [`Relief`] reclaims it each time
+//! that the state has shrunk by half.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -25,18 +26,19 @@ use crate::store::{Limiter, durable};
 
 /// Only this much of a disk counts. The last fifth of a large disk is far more than a node needs.
 pub(crate) const DISK_BYTES_MAX: u64 = 5 << 30;
-/// The log alone can take half of this.
+/// The smallest valid budget. The log alone can take half of it.
 const BUDGET_BYTES_MIN: u64 = 64 << 20;
 /// The newest history keeps this fraction of the space, even if old checkpoints must go.
 const KEPT_FRACTION: u64 = 20;
 /// While the free space hardly changes, the measurements take this fraction of the time.
 const MEASURING_FRACTION: u32 = 1_000;
-/// The halving of a smaller state frees too little.
+/// Space is reclaimed only after a state of at least this size has halved, because a smaller one frees too little.
 const STATE_BYTES_MIN: usize = 1 << 20;
 /// While space is short, a log of this size is freed at this interval.
 const LOG_BYTES_MIN: usize = 4 << 20;
 const FREE_LOG_EVERY: Duration = Duration::from_secs(10);
 
+/// Measures the space that the data directory uses, and says how much the history and the checkpoints may still take.
 #[derive(Debug)]
 pub(crate) struct DiskBudget {
     dir: Option<PathBuf>,
@@ -51,11 +53,13 @@ pub(crate) struct DiskBudget {
     pub shortage: watch::Sender<bool>,
     /// The store must shrink after the flush of this commit.
     shrink_after: Mutex<Option<u64>>,
-    /// Is sent after that. The next checkpoint is then much smaller.
+    /// Is sent when the store has shrunk. The next checkpoint is then much smaller.
     pub shrunk: watch::Sender<()>,
 }
 
-/// Frees the space of deleted documents: their tombstones, the log, the files of the store, and the checkpoint.
+/// Reclaims the space of deleted documents once disk space or memory has been short. Each time that the state has
+/// shrunk by half, it drops the tombstones, frees the write-ahead log, and has the files of the store rewritten, which
+/// can also lead to a smaller checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Relief {
     /// The largest state since the last relief, in bytes. `None` until space has been short.

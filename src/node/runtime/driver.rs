@@ -1,4 +1,5 @@
-//! Carries out the outputs of the replica on real sockets, disks and clocks.
+//! The I/O driver of the replica, which is a state machine that does no I/O itself. It carries out the replica's
+//! outputs on real sockets, disks and timers, and passes network events and ticks back in.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,20 +34,22 @@ use crate::store::{DataDir, Log, Store};
 /// The node refuses writes if the free disk space falls below this size. The store needs this space to finish its work.
 pub const FREE_BYTES_MIN: u64 = 48 << 20;
 
-/// A change of a conflict.
+/// What has happened to a conflict between concurrent writes, as the runtime reports it to each `ConflictListener`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConflictEvent {
     Detected,
     Changed,
-    /// It has waited for longer than its policy allows.
+    /// The conflict has waited for longer than its policy allows.
     Overdue,
     Ended,
 }
 
-/// Runs under the replica's lock, so it must not block.
+/// A callback through which a higher layer learns that a conflict was detected, has changed, is overdue or has ended.
+/// It runs under the replica's lock, so it must not block.
 pub(crate) type ConflictListener = Box<dyn Fn(&Runtime, ConflictEvent, &Conflict, &Replica) + Send + Sync>;
 
-/// Gets the events of the network that are not for the replica.
+/// The hook through which a higher layer gets the network events that are not for the replica: messages of its own,
+/// such as those with cluster keys, and changes of this node's addresses.
 pub(crate) trait NetworkListener {
     /// Returns true if the replica must not get this message.
     fn intercept(&self, peer: NodeId, link: net::LinkId, bytes: &[u8]) -> bool;
@@ -55,7 +58,8 @@ pub(crate) trait NetworkListener {
     fn on_listening(&self);
 }
 
-/// Channels to the network, the disk, the signature thread and the timer.
+/// The handles through which the runtime carries out the replica's outputs: channels to the network, the disk, the
+/// history, the timer, and the checks of signatures and rules.
 pub(crate) struct Effects {
     pub net: Option<net::Handle>,
     pub history: Archiver,
@@ -71,7 +75,8 @@ pub(crate) struct Effects {
     conflict_warnings: parking_lot::Mutex<LogBudget>,
 }
 
-/// The other ends of the channels in [`Effects`]. The threads that use them start once the node exists.
+/// The receiving ends of the channels in [`Effects`]. They wait here until the runtime exists, and `Engines::start`
+/// then spawns the threads and tasks that read them.
 pub(crate) struct Engines {
     history: HistoryThread,
     disk: DiskThreads,
@@ -202,7 +207,8 @@ impl Runtime {
                 }
             }
             Output::Persist { ticket, write } => self.effects.disk.write(ticket, write),
-            // Under load, the time changes with every commit. Wake the timer only if it must fire earlier than it would.
+            // Under load, the time changes with every commit. Wake the timer only if it must fire earlier than it
+            // would.
             Output::Schedule { at_us } => {
                 let armed_us = &self.effects.armed_us;
                 self.effects.wake_us.send_if_modified(|wake_us| {
@@ -335,7 +341,8 @@ impl Runtime {
     /// dialling them. The transport dials the other members only while this node has no link at all.
     pub fn write_book(&self, replica: &Replica) {
         let Some(net) = &self.effects.net else { return };
-        // After its first catch-up, a new member would dial the whole cluster. The tree follows with its own event.
+        // Wait until the links are chosen, or a new member would dial the whole cluster after its first catch-up. The
+        // tree of links follows with its own event.
         if replica.membership().awaits_tree() {
             return;
         }

@@ -1,4 +1,5 @@
-//! The replica with its disk and network, and the signals that the layers above wait for.
+//! Defines `Runtime`, the core of a running node: the replica (the state machine with all data) behind its lock, its
+//! disk and network, and the signals on which higher layers wait, for example until a write is durable.
 
 use std::fmt;
 use std::panic::Location;
@@ -31,10 +32,12 @@ use super::write_id::WriteId;
 use super::writers::WaitingWriters;
 use crate::Broken;
 
-/// The runtime: the replica, its disk and network, and the signals for those who wait.
+/// The core of a running node, which all its tasks and handles share. It holds the replica (the state machine with all
+/// data) behind a lock, the disk and network that carry out the replica's outputs, and the signals on which tasks wait
+/// for progress.
 pub(crate) struct Runtime {
     pub id: ReplicaId,
-    /// The ids of all writes share the text of this one.
+    /// The id of this replica's first write. Later ids are derived from it, so that all share the printed replica id.
     pub first_write: WriteId,
     pub name: String,
     pub replica: Shared,
@@ -60,7 +63,8 @@ pub(crate) struct Runtime {
     pub disk_is_full: AtomicBool,
     /// True while this node has no cluster, or cannot reach some members.
     pub misses_members: AtomicBool,
-    /// A copy of `MembershipView::has_data`. Every request reads this copy, so that it does not need the replica's lock.
+    /// A copy of `MembershipView::has_data`. Every request reads this copy, so that it does not need the replica's
+    /// lock.
     pub has_data: AtomicBool,
     pub stopping: watch::Sender<bool>,
     pub started: Instant,

@@ -1,10 +1,11 @@
-//! Limits the log lines of one kind. One rule can cause thousands, which would bury all other lines.
+//! A rate limit for log lines of one kind. For example, one rule of a schema can cause thousands of warnings about
+//! conflicts, which would bury all other lines.
 
 use std::time::Duration;
 
 const LINES_PER_MINUTE: u64 = 100;
 
-/// The lines of the current minute.
+/// A rate limiter for one kind of log line. It counts the lines of the current minute, and allows `LINES_PER_MINUTE`.
 #[derive(Debug, Default)]
 pub(crate) struct LogBudget {
     minute: u64,

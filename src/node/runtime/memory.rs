@@ -22,6 +22,7 @@ fn default_budget(available_bytes: u64) -> u64 {
     available_bytes / 3 * 2
 }
 
+/// The memory limit of the process. It turns the unused memory into a limit on the growth of the replica's state.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     pub bytes: usize,
@@ -71,7 +72,8 @@ impl MemoryBudget {
     }
 }
 
-/// After deletions, the allocator keeps most of the freed memory for new documents. This part must not count as used.
+/// Estimates how much memory the process really uses, for the memory budget. After deletions, the allocator keeps most
+/// of the freed memory for new documents, so the estimate subtracts that part from the memory of the process.
 #[derive(Debug, Default)]
 struct Meter {
     at: Option<Instant>,

@@ -72,7 +72,8 @@ pub struct Metrics {
     series: Arc<Mutex<FxHashMap<RequestLabels, (Counter, Histogram)>>>,
 }
 
-/// Reads a registry, but does not keep it alive. So the node can hold it, although the registry holds the node.
+/// A weak reference to the metrics registry, which can render the metrics but does not keep them alive. The registry
+/// holds the node, so the node can hold this reader without a reference cycle.
 #[derive(Debug, Clone, Default)]
 pub struct MetricsReader(Weak<Registry>);
 

@@ -1,7 +1,8 @@
-//! Runs the replica: its lock, the driver of its outputs, the threads of the disk, and their supervision.
+//! Runs the replica, the state machine that holds a node's data and does no I/O itself. This layer has the replica's
+//! lock, the driver that carries out its outputs, the threads that write to the disk, and their supervision.
 //!
-//! It calls no application. The layers above wait for its signals, read its [`ring`], or give it a listener (`driver`).
-//! Start with `handle`.
+//! The runtime never calls the layers above it directly. They wait for its signals, read the recent changes from its
+//! [`ring`], or register a listener (see `driver`). Start reading in `handle`.
 
 pub(crate) mod archive;
 pub(crate) mod attributes;

@@ -1,4 +1,5 @@
-//! Reads the names of documents, and finds the names of members.
+//! Tells from the name of a document or collection whether it is a system or internal one, and looks up the names of
+//! members by their node ids.
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::address::collection_of;

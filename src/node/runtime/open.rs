@@ -33,7 +33,8 @@ const DAMAGED_LOGS_MAX: usize = 8;
 const GROUP_DOCUMENTS: usize = 1_024;
 const GROUPS_MAX: usize = 64;
 
-/// An intact store, or a new one that replaces a damaged store.
+/// The result of opening a data directory: the store with its write-ahead log, and the state that was loaded from them.
+/// The store is either the intact old one, or a new one that replaces a damaged store.
 pub(crate) struct Opened {
     /// `None` if the node keeps everything in memory.
     pub store: Option<(Store, Log)>,

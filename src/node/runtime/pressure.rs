@@ -1,7 +1,8 @@
-//! Keeps a node steady under load.
+//! Backpressure for writes, and pacing for background work.
 //!
-//! If the store falls behind the log, commits stop. Writers are slowed down gradually before that, as in RocksDB. The
-//! last part of the log stays free for renewals and votes. Background work pauses while clients write.
+//! If the flushes to the store fall too far behind the write-ahead log, commits stop. Writers are slowed down gradually
+//! before that, as in RocksDB, so that the last part of the log stays free for lease renewals and votes. Background
+//! work pauses while clients write.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -24,6 +25,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The pause after one of the small portions into which the archive cuts its work.
 const PORTION_PAUSE: Duration = Duration::from_micros(500);
 
+/// Slows writers down as the backlog of unflushed changes grows, and makes background work pause while clients write.
 #[derive(Debug)]
 pub(crate) struct Pressure {
     /// Above this backlog, writers are slowed down.

@@ -1,4 +1,5 @@
-//! The resources of this process. A value that cannot be read is left out.
+//! The standard Prometheus metrics of this process: CPU time, memory, threads and open files. A value that cannot be
+//! read is left out.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::metrics::{Metric, MetricKind, gauge};
 
-/// It is read once. Otherwise a step of the clock would look like a restart.
+/// The start time of the process. It is read only once, because a step of the clock would otherwise look like a
+/// restart.
 static START_S: LazyLock<Option<f64>> = LazyLock::new(|| Process::THIS.start_s());
 
 /// The metrics that all client libraries of Prometheus have.

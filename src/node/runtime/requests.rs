@@ -1,4 +1,5 @@
-//! Requests to the quorum, and the tasks that wait for their answers.
+//! Submits requests that a quorum of the voters must decide, such as one for a lock, and passes each answer to the task
+//! that waits for it.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -17,7 +18,9 @@ use crate::runtime::handle::Runtime;
 /// overflowed, it asks the voters for the lock again.
 const PASSED_MAX: usize = 256;
 
-/// The tasks that wait for answers.
+/// This node's open requests to the quorum of voters, each with the channel on which its task waits for the answer. It
+/// also tells waiting tasks that they got a lock, and holds back the decisions of a cluster that may have been created
+/// by mistake.
 #[derive(Debug)]
 pub(crate) struct PendingRequests {
     waiting: Mutex<BTreeMap<QuorumRequestId, oneshot::Sender<QuorumResult>>>,

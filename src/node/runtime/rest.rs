@@ -1,5 +1,6 @@
-//! Lets the background tasks of the node sleep while they have no work, as [`waiting`](folkmoot_fleet::upkeep::waiting)
-//! does for the upkeep.
+//! Lets the background tasks of the node sleep while they have no work, so that an idle node rarely wakes up. A task
+//! waits for a change of the documents or the members, and slow timers fire together.
+//! [`waiting`](folkmoot_fleet::upkeep::waiting) does the same for the tasks that clean up replicated data.
 
 use std::time::Duration;
 

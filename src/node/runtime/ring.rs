@@ -1,4 +1,5 @@
-//! The names of the last changed documents, and notes about conflicts. Watches and background tasks read them here.
+//! The change feed of a node: a ring buffer with the names of the most recently changed documents, and notes about
+//! conflicts. Watches and background tasks read it, each from its own position.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +19,8 @@ use crate::runtime::watchers::{Follower, Wants, Watcher};
 /// The maximum number of watches that can be open at the same time.
 pub const WATCHES_MAX: usize = 65_536;
 
-/// An entry of the ring: the name of a document, or a conflict note of about 400 bytes.
+/// An entry in the ring buffer of recent changes: the name of a changed document, or a note of about 400 bytes about a
+/// conflict.
 #[derive(Debug, Clone)]
 pub(crate) enum Entry {
     Document(Arc<str>),
@@ -45,10 +47,11 @@ impl Entry {
     }
 }
 
-/// The number of entries so far, and the last ones.
+/// The content of the ring buffer of changes: the number of entries that were ever added, and the most recent entries.
 type Entries = (u64, VecDeque<Entry>);
 
-/// The last changes, numbered from 1.
+/// A ring buffer of the node's most recent changes, numbered from 1, with the watches that wait for new ones. A watch
+/// can resume from its position as long as the buffer still has the entries after it.
 #[derive(Debug)]
 pub(crate) struct Ring {
     pub run: u32,

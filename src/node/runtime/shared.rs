@@ -1,5 +1,6 @@
-//! The replica and its lock. While somebody holds the lock, the whole node may wait. So this module measures how long
-//! the lock is held, and logs a warning if that is too long. A panic under the lock breaks the node.
+//! The replica behind the one read-write lock that all threads share. While somebody holds the lock, the whole node may
+//! wait. So this module measures how long the lock is held, and logs a warning if that is too long. A panic under the
+//! lock *breaks* the node, which then stores and sends nothing more.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -25,6 +26,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const INDEX_PORTIONS_MAX: usize = 32;
 const PANIC: &str = "a panic under the replica's lock, held by";
 
+/// The replica behind its read-write lock, with measurements of how long the lock is held.
 #[derive(Debug)]
 pub struct Shared {
     replica: RwLock<Replica>,
@@ -42,7 +44,8 @@ struct HoldTimes {
     has_interval: AtomicBool,
 }
 
-/// The long holds that wait for their warning.
+/// Collects the cases in which the replica's lock was held too long during one interval of a second. One warning then
+/// names the longest hold and counts the others, so that the log is not flooded.
 #[derive(Debug)]
 struct Interval {
     since: Instant,
@@ -57,6 +60,7 @@ struct Hold {
     writes: bool,
 }
 
+/// The code or the input for which the replica's lock was taken. Warnings and panic reports name it.
 #[derive(Debug, Clone, Copy)]
 pub enum Holder {
     /// The line of code that took the lock.
@@ -167,8 +171,8 @@ pub fn block_in_place<R>(work: impl FnOnce() -> R) -> R {
     }
 }
 
-/// Access to the replica. Fields are dropped in order, so a panic breaks the node before the lock is released, and
-/// the time is recorded last.
+/// A guard of the replica's lock, for reading or writing, that also measures how long the lock is held. Its fields are
+/// dropped in order, so a panic marks the node as broken before the lock is released, and the time is recorded last.
 #[derive(Debug)]
 pub struct Access<'a, G> {
     _guard: PanicGuard<'a>,

@@ -1,7 +1,8 @@
-//! Checks the signatures of batches that came directly from their authors.
+//! Checks in the background the signatures of batches of ops that came directly from their authors.
 //!
-//! The connection has already authenticated such a batch, so the node applies it first. The hash of a batch covers all
-//! earlier batches of its replica. So one correct signature confirms all of them.
+//! The connection has already authenticated such a batch, so the node applies it before the check. The hash of a batch
+//! covers all earlier batches of its replica, so one correct signature confirms all of them, and only the last one is
+//! checked.
 
 use std::collections::BTreeMap;
 use std::sync::{Weak, mpsc};

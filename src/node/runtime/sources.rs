@@ -1,10 +1,12 @@
-//! The collections whose data a conflict shows.
+//! Names the collections whose data a conflict reveals, so that the API shows the conflict only to clients that may
+//! read all of them.
 
 use std::fmt;
 
 use folkmoot_core::document::address::collection_of;
 
-/// The origin of the data in a conflict, or in a message that quotes a document.
+/// The one or two collections from which the data in a conflict comes, or in a message that quotes a document. A client
+/// needs access to all of them to see that data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataSources {
     /// The data can also come from other documents of this document's collection.

@@ -20,7 +20,8 @@ pub(crate) const STEP_WAIT: Duration = Duration::from_secs(5);
 /// The transports of dropped nodes that may still have their ports. Ports belong to the whole process.
 static CLOSING: Mutex<Vec<watch::Receiver<bool>>> = Mutex::new(Vec::new());
 
-/// Stops the runtime when it is dropped. Tasks and handles share the runtime, but never its owner.
+/// The guard that owns a node's runtime, and stops it when the guard is dropped. Tasks and handles share the runtime
+/// but never this guard, so they cannot keep a dropped node running.
 pub(crate) struct Owner {
     runtime: Arc<Runtime>,
     dir: Weak<DataDir>,
@@ -83,7 +84,8 @@ pub(crate) async fn ports_closed() {
     let _ = tokio::time::timeout(STEP_WAIT, all).await;
 }
 
-/// Puts everything written so far into the store. The next start then has no log to replay.
+/// The final flush of a node that stops. It moves everything written so far into the store, so that the next start has
+/// no write-ahead log to replay.
 struct LastFlush<'a> {
     runtime: &'a Runtime,
     commit: u64,

@@ -16,7 +16,8 @@ use tokio::task::JoinHandle;
 use crate::Broken;
 use crate::runtime::handle::Runtime;
 
-/// Starts the tasks and threads of a node, and breaks the node if one of them fails.
+/// Starts the background tasks and threads of a node. If one of them panics or ends too early, it marks the node as
+/// *broken*, and the node stores and sends nothing more.
 #[derive(Clone, Debug, Default)]
 pub struct Supervisor {
     /// The first failure. Each request reads it, so it has no lock.
@@ -25,7 +26,8 @@ pub struct Supervisor {
     pub(crate) stopping: watch::Sender<bool>,
 }
 
-/// When a task or a thread may end.
+/// Whether a supervised task or thread must run as long as the node, or may finish earlier without counting as a
+/// failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ends {
     /// An end before the node stops is a failure.

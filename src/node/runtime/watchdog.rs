@@ -27,7 +27,8 @@ const IDLE_SPACE_EVERY: Duration = Duration::from_secs(5);
 const AMPLE_BYTES: u64 = 2 << 30;
 const SYNC_EVERY: Duration = Duration::from_secs(10);
 
-/// The operations on the disk. One thread does all operations of a kind.
+/// The kinds of disk operation that the watchdog times to notice a hung disk. One thread does all operations of a kind,
+/// so at most one of each kind runs at a time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Operation {
     Commit,
@@ -36,6 +37,7 @@ pub(crate) enum Operation {
     History,
 }
 
+/// Times the running disk operations, and reports those that exceed their limit, which suggests a hung disk.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
     running: Mutex<[Option<Running>; 4]>,

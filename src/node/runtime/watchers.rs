@@ -1,4 +1,5 @@
-//! The open watches of a node, indexed by prefix. A change visits only the watches whose prefix matches it.
+//! The open watches of a node (subscriptions to changes of documents), indexed by the prefix of the names that they
+//! watch. A change visits only the watches whose prefix matches the changed document.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,7 +12,7 @@ use tokio::sync::Notify;
 /// The value of `quiet_until` while no entry of the ring concerns a watch.
 const ASLEEP: u64 = u64::MAX;
 
-/// The entries of the ring that a watch wants.
+/// The kinds of change that a watch subscribes to: documents, conflicts, or both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wants {
     Documents,
@@ -21,7 +22,8 @@ pub(crate) enum Wants {
     Conflicts,
 }
 
-/// An open watch. Call the methods that take a count only while the ring is locked.
+/// One open subscription to the ring buffer of recent changes: the prefix and the kinds of change that it wants, and
+/// the signal that wakes it. Call the methods that take a count (a position in the ring) only while the ring is locked.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub prefix: String,
@@ -54,8 +56,8 @@ impl Watcher {
     }
 }
 
-/// A task of the node whose documents have no common prefix. Each change is tested against each follower, so clients
-/// cannot make one.
+/// The subscription of a background task to changed documents, selected by a predicate because their names have no
+/// common prefix. Every change is tested against every follower, which is costly, so clients cannot create one.
 pub(crate) struct Follower {
     pub(super) watcher: Watcher,
     pub(super) is_wanted: Box<dyn Fn(&str) -> bool + Send + Sync>,

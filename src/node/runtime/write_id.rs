@@ -1,4 +1,4 @@
-//! The id of a write.
+//! The id of a write: the replica that made it, and the sequence number of its last op.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! The writers that wait for the disk. A commit wakes only those whose ops it contains. Under load, half of the
-//! writers already wait for the next commit, and each wake-up polls a whole connection.
+//! The writers that wait until their ops are durable. A commit wakes only the writers whose ops it contains. Waking all
+//! would be wasteful: under load, half of them already wait for the next commit, and each wake-up polls a whole
+//! connection.
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

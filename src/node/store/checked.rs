@@ -1,9 +1,9 @@
-//! The store: the part that all backends share.
+//! The store on disk: the part that all storage backends (sled and redb) share.
 //!
-//! A backend is one flat ordered map. [`Store`] keeps all trees in this map. It adds a checksum to each record. It also
-//! keeps a checksum of each tree: the number of records and the sum of their checksums. It turns a panic inside the
-//! backend into `Damaged`. It keeps a reserve of free space. It reopens the backend after a write has failed, for
-//! example on a full disk.
+//! A backend is one flat ordered map, and [`Store`] keeps all its *trees* (separate ordered maps) in that map. It adds
+//! a checksum to each record, and keeps a checksum of each tree: the number of records and the sum of their checksums.
+//! It also turns a panic inside the backend into `Damaged`, keeps a reserve of free space, and reopens the backend
+//! after a write has failed, for example on a full disk.
 
 mod cells;
 pub(super) mod flush;
@@ -30,7 +30,8 @@ use super::runs::RunWriter;
 use super::tree_checksum::TreeChecksum;
 use super::watermark::Watermark;
 
-/// A flat ordered map on a disk. Its methods may panic. The caller catches these panics.
+/// The interface to a storage engine, sled or redb: one flat ordered map on a disk. Its methods may panic, and the
+/// caller catches these panics.
 pub(super) trait Backend: Send {
     /// Applies all writes or none, and syncs them. The value `None` removes a key.
     fn write(&mut self, writes: &FlatWrites) -> Result<(), StoreError>;
@@ -85,7 +86,8 @@ const GROWTH_MAX: u64 = 4;
 /// An empty store needs about this much.
 const EMPTY_BYTES: u64 = 4 << 20;
 
-/// Ordered maps on a disk, with one writer. A batch is atomic over all trees. Batches take effect in their order.
+/// A node's durable key-value store: several ordered maps (*trees*) on top of sled or redb, with checksums and optional
+/// encryption. It has one writer. A batch of writes is atomic over all trees, and batches take effect in their order.
 pub struct Store {
     backend: Option<Box<dyn Backend>>,
     opener: Opener,

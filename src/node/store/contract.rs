@@ -7,10 +7,10 @@ use std::{fmt, io};
 /// never sync them.
 pub const KEY_BYTES_MAX: usize = 1024;
 
-/// Takes a key and its value, and decides whether the scan goes on.
+/// The callback of a scan of the store. It gets each key with its value, and decides whether the scan goes on.
 pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
-/// The state of the store after a failed `apply`.
+/// Says whether a failed write may have changed the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Changed {
     /// The store is unchanged.

@@ -164,7 +164,8 @@ impl DataDir {
     }
 }
 
-/// After any of these errors, nothing has changed, except that the directory may have been created.
+/// The reason why the data directory, or a key file in it, cannot be used. After any of these errors, nothing has
+/// changed, except that the directory may have been created.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// Another node uses the directory.
@@ -239,7 +240,8 @@ pub enum DataDirError {
     },
 }
 
-/// The unit of the package makes all other directories read-only. The owner and the permissions then look right.
+/// The advice for a read-only directory. The systemd unit of the package makes all directories but its own read-only,
+/// and the owner and the permissions then look right.
 pub const READ_ONLY_ADVICE: &str =
     "under systemd, allow the directory with ReadWritePaths= in `systemctl edit folkmoot`. Otherwise check its mount";
 

@@ -75,7 +75,8 @@ pub fn space(path: &Path) -> io::Result<(u64, u64)> {
     Ok((bytes(disk.f_bavail), bytes(disk.f_blocks)))
 }
 
-/// The path and the inode of an open file. Writes to a deleted file succeed, but the next start does not find them.
+/// The path and the inode of an open file, kept to detect that the file was deleted or replaced. Writes to a deleted
+/// file succeed, but the next start does not find them.
 #[derive(Debug)]
 pub(super) struct OpenPath {
     pub path: PathBuf,

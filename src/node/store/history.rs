@@ -1,5 +1,6 @@
-//! The files of the [`archive`](folkmoot_core::history::archive) on a real disk: `<data dir>/history/<number>.seg`. They are
-//! outside the store's directory, so the history survives when a damaged store is rebuilt.
+//! Stores the files of the [`archive`](folkmoot_core::history::archive), the history of past ops, on a real disk:
+//! `<data dir>/history/<number>.seg`. They are outside the store's directory, so the history survives when a damaged
+//! store is rebuilt.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -26,18 +27,20 @@ const SYNC_BYTES: usize = 1 << 20;
 /// The number of damaged files that stay for an inspection. The retention does not delete them.
 const DAMAGED_FILES_MAX: usize = 8;
 
-/// The files of the history.
+/// The directory with the segment files of the archive of past ops. It gives the archive its file operations on a real
+/// disk, with optional encryption and checks of the free space.
 #[derive(Debug)]
 pub struct HistoryDir {
     dir: PathBuf,
     cipher: Option<Cipher>,
     unfinished: Mutex<BTreeMap<u64, Unfinished>>,
-    /// The estimated size of a base that did not fit. The next one does not begin with less space.
+    /// The estimated size of the last base snapshot that did not fit. The next one does not begin with less free space.
     failed_bytes: AtomicU64,
     pub(crate) limiter: OnceLock<Box<dyn Limiter>>,
 }
 
-/// Limits the speed and the size of the files that are written in pieces.
+/// Lets the runtime throttle the large history files that are written in pieces. It pauses the writer while clients are
+/// busy, and limits the size of a file to what the disk budget allows.
 pub(crate) trait Limiter: std::fmt::Debug + Send + Sync {
     /// May sleep after this much work.
     fn pace(&self, worked: Duration);

@@ -29,7 +29,8 @@ const GROWTH_BYTES: u64 = 256 << 10;
 /// takes about 40 µs longer.
 const PAGE_BYTES: usize = 4 << 10;
 
-/// The directory of a log.
+/// The directory with the files of a write-ahead log, and their cipher if they are encrypted. It lists, reads and
+/// deletes these files.
 #[derive(Clone, Debug)]
 pub struct LogDir(PathBuf, Option<Cipher>);
 
@@ -83,7 +84,8 @@ impl LogDir {
     }
 }
 
-/// Appends records. Each process starts a new file, so it never appends after a torn record.
+/// The writer of the write-ahead log, which appends and syncs the record of each commit. Each process starts a new
+/// file, so it never appends after a torn record.
 #[derive(Debug)]
 pub struct Log {
     dir: LogDir,
@@ -143,8 +145,9 @@ impl Log {
         self.watermark.read().map_err(unchanged)?.ok_or_else(damaged)
     }
 
-    /// The last record of a killed process may be only in the page cache. A sync alone is not enough: after a failed
-    /// sync, Linux marks the pages as clean although the disk lacks them.
+    /// Makes the last file durable by writing it again. The last record of a killed process may be only in the page
+    /// cache. A sync alone is not enough: after a failed sync, Linux marks the pages as clean although the disk lacks
+    /// them.
     fn rewrite(&self, first: u64, bytes: &[u8]) -> io::Result<()> {
         let file = File::options().write(true).open(self.dir.path(first))?;
         file.write_all_at(bytes, 0)?;

@@ -1,4 +1,4 @@
-//! Stores on disk.
+//! A node's storage on disk: the write-ahead log, the key-value store, and the data directory that contains them.
 //!
 //! A store keeps the rows of the engine ([`folkmoot_core::engine::rows::persist`]): ordered maps, written in atomic
 //! batches. Start with [`Store`] in `checked.rs`. [`open`](fn@open) opens a store. [`DataDir`] is the directory that

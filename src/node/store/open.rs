@@ -70,8 +70,8 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
     Ok(store)
 }
 
-/// Gives the store the format of this version, so that programs which would misread its new entries refuse it. Call this
-/// before the first write. The caller holds the directory's lock.
+/// Gives the store the format of this version, so that programs which would misread its new entries refuse it. Call
+/// this before the first write. The caller holds the directory's lock.
 pub(crate) fn raise_format(data_dir: &Path) -> Result<(), OpenError> {
     let Some(found) = format_of(data_dir)?.filter(|found| found.version < VERSION) else { return Ok(()) };
     write_format(&store_dir(data_dir), VERSION, found.kind, found.key).map_err(|cause| OpenError::Io { cause })
@@ -236,7 +236,8 @@ impl From<StoreError> for OpenError {
     }
 }
 
-/// The contents of the file `FORMAT`.
+/// The contents of a store's file `FORMAT`: the version of the format, the backend, and the fingerprint of the key if
+/// the store is encrypted.
 #[derive(Debug)]
 pub struct StoreFormat {
     /// The number of the format.

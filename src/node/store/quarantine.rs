@@ -63,7 +63,8 @@ pub fn set_history_aside(data_dir: &Path) -> io::Result<Option<PathBuf>> {
     }
 }
 
-/// The result of [`salvage`] for one tree.
+/// How much of one tree (one ordered map) [`salvage`] could read back from a damaged store: the numbers of intact and
+/// of corrupt records, and whether the scan reached all of the tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Salvaged {
     /// The number of records with a correct checksum. Each of them was visited once.

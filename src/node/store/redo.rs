@@ -1,4 +1,5 @@
-//! The redo file. It makes a large flush atomic, although the backend gets it in small batches.
+//! The redo file, which makes a large flush atomic although the backend gets it in small batches. All batches are first
+//! synced to this file, so the next start can finish a flush that a crash has interrupted.
 //!
 //! ```text
 //! <data dir>/store/REDO   header, then the batches
@@ -9,8 +10,8 @@
 //! ```
 //!
 //! Numbers are little endian, and have 8 bytes unless stated. The records are those of the backend, so they are
-//! encrypted if the store is. A deleted file can come back after a power cut. The numbers then show that the store has
-//! all its batches.
+//! encrypted if the store is. A deleted redo file can come back after a power cut. That is harmless, because the
+//! numbers in its header then show that the store already has all its batches.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -95,7 +96,7 @@ impl<'a> RedoWriter<'a> {
     }
 }
 
-/// Yields the batches with their numbers.
+/// Reads the redo file of a large flush. It yields each batch with its number, after it has verified the checksum.
 pub(super) struct RedoReader {
     file: File,
     pub header: RedoHeader,

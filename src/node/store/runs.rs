@@ -1,9 +1,10 @@
 //! Keeps the pages of documents in sorted *runs*, as a log-structured merge tree does.
 //!
-//! With a record for each page, a flush of random ids would change another page of the backend for each document. So a
-//! flush appends its rows as one new run, many in each record. A row hides the rows with its key in older runs. Nobody
-//! looks up a single row, because the node has all data in memory. A start reads all runs side by side, and so does a
-//! [`Compaction`], which drops the hidden rows.
+//! If each page of a document were a record of its own, a flush of documents with random ids would rewrite a different
+//! page of the backend for each document. So a flush appends its rows as one new run, and puts many rows into each
+//! record (a *pack*). A row hides the rows with the same key in older runs. Nobody looks up a single row, because the
+//! node has all data in memory. A start reads all runs side by side, and so does a [`Compaction`], which drops the
+//! hidden rows.
 //!
 //! ```text
 //! catalog   empty key → (number of a run · offset of its first pack · offset of its end)…
@@ -39,14 +40,17 @@ const ROW_HEAD_BYTES: usize = 6;
 
 pub(super) const CATALOG_KEY: &[u8] = b"";
 
-/// A key and its value. `None` removes the key.
+/// One write to the backend that stores the sorted runs: a key and its new value. `None` removes the key.
 pub(super) type Record = (Vec<u8>, Option<Vec<u8>>);
-/// Keys and values, in order.
+/// Records of sorted runs as they were read from the backend: keys and values, in the order of the keys. The value of a
+/// *pack* holds many rows of one run.
 pub(super) type Packs = Vec<(Vec<u8>, Vec<u8>)>;
-/// Returns the packs from the first key up to the second.
+/// A callback that reads the records of sorted runs (*packs*) from the backend, from the first key up to but excluding
+/// the second.
 pub(super) type Read<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<Packs, StoreError>;
 
-/// The offsets that each run has, by its number. A newer run has a higher number.
+/// The list of the sorted runs in the store, like the manifest of an LSM tree. It maps the number of each run to the
+/// range of byte offsets that the run still has. A newer run has a higher number.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Catalog(BTreeMap<u64, Range<u64>>);
 
@@ -87,7 +91,8 @@ impl Catalog {
     }
 }
 
-/// Turns rows into the records of one atomic batch.
+/// Writes one sorted run. It packs rows into records of about 4 KiB, and returns them together with the updated catalog
+/// of runs, to be stored as one atomic batch.
 #[derive(Debug)]
 pub(super) struct RunWriter {
     catalog: Catalog,
@@ -143,7 +148,8 @@ impl RunWriter {
     }
 }
 
-/// Reads several runs in the order of their keys.
+/// A k-way merge of sorted runs. It returns the rows in the order of their keys, and for each key only the row of the
+/// newest run.
 #[derive(Debug, Default)]
 pub(super) struct Merge {
     cursors: BinaryHeap<Cursor>,
@@ -153,7 +159,8 @@ pub(super) struct Merge {
     finished: Vec<(u64, Range<u64>)>,
 }
 
-/// The newest row of a key.
+/// A row that the merge of sorted runs returns: a key with its value in the newest run that has the key. Without a
+/// value, the row is a tombstone.
 #[derive(Debug)]
 pub(super) struct Row<'a> {
     pub key: &'a [u8],
@@ -191,7 +198,7 @@ impl Merge {
     }
 }
 
-/// A position in one run.
+/// The read position of a merge in one sorted run: the current row, and the records that were read ahead.
 #[derive(Debug, Default)]
 struct Cursor {
     number: u64,
@@ -268,8 +275,9 @@ impl PartialEq for Cursor {
 
 impl Eq for Cursor {}
 
-/// Moves the rows of the newest runs into a new run, in small steps. No step changes what a reader finds, and each
-/// removes the packs that it has finished. So a compaction needs little extra space, and may be dropped at any time.
+/// An incremental compaction, which merges the newest sorted runs into one new run and drops overwritten rows. No step
+/// changes what a reader finds, and each step removes the old records (*packs*) that it has finished. So a compaction
+/// needs little extra space, and may be abandoned at any time.
 #[derive(Debug)]
 pub(super) struct Compaction {
     merge: Merge,

@@ -11,8 +11,8 @@
 //! that has more than 256 keys. A page can exceed these limits a little before it is split. Even with 20 records of 16
 //! KiB or 320 keys of 1 KiB, a page is smaller than a quarter of a segment.
 //!
-//! **Cleaning.** sled reuses a segment only after it has moved the remaining pages out of it. Its own thread for that is
-//! off, because it would write at any time, even to a full disk. Otherwise sled moves one page each time that it
+//! **Cleaning.** sled reuses a segment only after it has moved the remaining pages out of it. Its own thread for that
+//! is off, because it would write at any time, even to a full disk. Otherwise sled moves one page each time that it
 //! consolidates another, which is too rare: the file would grow to dozens of times its records. So the backend causes
 //! more consolidations, with tiny writes to a second tree.
 //!
@@ -72,8 +72,8 @@ pub(super) struct Sled {
     /// handle.
     file: File,
     dir: PathBuf,
-    /// Cleaning may write as much as the batches did. It needs a limit, because sled always finds more pages to move once
-    /// its file has shrunk by half.
+    /// The bytes that cleaning may still write: as much as the batches did. It needs a limit, because sled always finds
+    /// more pages to move once its file has shrunk by half.
     cleaning_bytes: usize,
 }
 
@@ -116,8 +116,9 @@ impl Sled {
         (0..bytes / USE_BYTES).try_for_each(|_| self.db.contains_key(key).map(drop)).map_err(sled_error)
     }
 
-    /// The number of parts that follow the head of the value under `key`. `partless` is a range of keys without a record.
-    /// Few values have parts, and a batch is sorted. So one search for the next part usually serves the whole batch.
+    /// The number of parts that follow the head of the value under `key`. `partless` is a range of keys without a
+    /// record. Few values have parts, and a batch is sorted. So one search for the next part usually serves the whole
+    /// batch.
     fn parts(&self, key: &[u8], partless: &mut Range<Vec<u8>>) -> Result<u32, StoreError> {
         let first = part_key(key, 1);
         if !partless.contains(&first) {

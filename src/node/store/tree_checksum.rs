@@ -16,6 +16,8 @@ use folkmoot_core::engine::rows::persist::Tree;
 
 use super::record::seal;
 
+/// The number of records in one tree of the store, and the sum of their checksums. A scan compares them with what it
+/// has read, to detect missing records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct TreeChecksum {
     pub count: u64,

@@ -34,6 +34,8 @@ pub(super) fn disk_id(dir: &Path) -> u64 {
         .map_or(0, |file| xxh3_64(&std::os::unix::fs::MetadataExt::ino(&file).to_le_bytes()))
 }
 
+/// A small file with the number of the last durable batch or log record. It reveals that a store or a log has lost its
+/// end.
 #[derive(Debug)]
 pub(super) struct Watermark {
     file: File,

@@ -1,4 +1,4 @@
-//! Starts nodes in memory, cuts the links between them, and waits until they are equal.
+//! A cluster for tests. Starts nodes in memory, cuts the links between them, and waits until their data has converged.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,7 +29,8 @@ pub struct TestCluster {
     cuts: Mutex<Vec<Cut>>,
 }
 
-/// A partition lasts until this value is dropped, also by a panic.
+/// Keeps a network partition of a [`TestCluster`] in place. The partition heals when this guard is dropped, also by a
+/// panic.
 #[derive(Debug)]
 #[must_use = "the partition ends when the guard is dropped: write `let _cut = …`"]
 pub struct PartitionGuard<'a> {
@@ -37,7 +38,7 @@ pub struct PartitionGuard<'a> {
     number: usize,
 }
 
-/// The reason why a test cluster did not start, or did not settle.
+/// The reason why a test cluster did not start, or why its nodes did not converge ("settle").
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TestClusterError {
@@ -182,7 +183,8 @@ impl TestCluster {
             .filter(|node| !node.data().inner.is_stopping() || node.data().inner.supervisor.check().is_err())
     }
 
-    /// With fewer voters than it will have later, the smaller side of a partition could have a quorum.
+    /// Fails until each node knows the final number of voters. With fewer voters than the cluster will have later, the
+    /// smaller side of a partition could have a quorum.
     fn check_voters(&self, voting: usize) -> Result<(), String> {
         let most = voting.clamp(1, VOTERS_MAX);
         let expected = most - usize::from(most.is_multiple_of(2));

@@ -1,4 +1,5 @@
-//! Explains conflicts: the documents, the writes with their nodes and times, and the partitions between them.
+//! Writes the panic message of a test that expected no conflicts. This *story* explains each conflict: the documents,
+//! the writes with their nodes and times, and the partitions between them.
 //!
 //! `clients/python/folkmoot/testing/story.py` writes the same text.
 
@@ -21,7 +22,7 @@ const VALUE_CHARS_MAX: usize = 160;
 /// How often a story asks again while the node fetches history.
 const POLL: Duration = Duration::from_millis(100);
 
-/// A partition, and when it began and ended.
+/// A network partition that a test has made: the groups of nodes, by their indexes, and when it began and ended.
 #[derive(Debug, Clone)]
 pub(super) struct Cut {
     pub groups: Vec<Vec<usize>>,
@@ -55,6 +56,7 @@ struct Written {
     value: String,
 }
 
+/// Builds the text that explains the conflicts of a test cluster, from the history and the partitions of the test.
 pub(super) struct Story<'a> {
     /// The node that is asked for the history.
     pub node: &'a Node,

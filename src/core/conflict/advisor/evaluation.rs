@@ -1,4 +1,5 @@
-//! Measures how good the advice would have been, on decisions that the model has not seen.
+//! Evaluates the advisor's model on people's decisions that it was not trained on: how often it would have given
+//! advice, how often that advice would have been right, and how well its confidence is calibrated.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +53,7 @@ fn most_frequent(habit: &BTreeMap<Resolver, f64>) -> Option<Resolver> {
     habit.iter().rev().max_by(|a, b| a.1.total_cmp(b.1)).map(|(strategy, _)| *strategy)
 }
 
+/// The model's best guess for one past decision, whether or not the model was confident enough to give it as advice.
 struct Guess {
     confidence: f64,
     right: bool,

@@ -1,4 +1,5 @@
-//! Explains advice: lists the features that led to it.
+//! Explains the advisor's suggestion for a conflict: lists the features that weigh most for and against the suggested
+//! resolver, compared with the runner-up.
 
 pub use folkmoot_base::evaluation::{Contribution, Explanation};
 

@@ -1,4 +1,5 @@
-//! Turns a case into named numbers between -1 and 1.
+//! Extracts the inputs of the advisor's model: turns the description of a conflict (a *case*) into features, which are
+//! named numbers between -1 and 1.
 //!
 //! The names are readable, because people see them in explanations. Some quantities also have threshold features, which
 //! are 0 or 1. With these features, a sum of weights can express a rule such as "older than an hour". Features with the
@@ -8,6 +9,7 @@ use std::borrow::Cow;
 
 use super::case::{Case, Kind, STRATEGIES};
 
+/// One input of the advisor's model: a readable name, and a value between -1 and 1.
 pub type Feature = (Cow<'static, str>, f64);
 
 /// Ranges of the time between two writes. Each range has an upper limit in ms and a name. People tend to decide

@@ -1,4 +1,5 @@
-//! Habits: the earlier choices of each person on each field.
+//! Tracks which resolvers each person has recently chosen for the conflicts of each field. The share of each resolver
+//! among these choices is the person's *habit*, which the advisor uses as an input to predict the next choice.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +15,16 @@ pub const PLACES_MAX: usize = 4096;
 /// decision is oldest.
 pub const DECIDERS_MAX: usize = 8;
 
-/// The choices of all people. Record decisions in chronological order. To fill in the [`habit`](super::Case::habit) of
-/// a case, call [`Habits::before`] *before* you record the decision on that case. In the reverse order, the habit would
-/// reveal the choice that the model must predict.
+/// The resolvers that each person has recently chosen for the conflicts of each field, from which the advisor gets its
+/// input `habit`. Record decisions in chronological order. To fill in the [`habit`](super::Case::habit) of a case, call
+/// [`Habits::before`] *before* you record the decision on that case. In the reverse order, the habit would reveal the
+/// choice that the model must predict.
 #[derive(Clone, Debug, Default)]
 pub struct Habits {
     places: BTreeMap<(String, String), Vec<Decider>>,
 }
 
+/// A person who has resolved conflicts of one field, with their latest choices.
 #[derive(Clone, Debug)]
 struct Decider {
     name: String,

@@ -1,4 +1,6 @@
-//! The model has integer weights for each named feature, and computes advice from them.
+//! The advisor's classifier, which predicts the resolver that people would choose for a conflict. It is a softmax
+//! regression with an integer weight for each named feature and resolver, and it abstains unless it is confident
+//! enough.
 
 use std::fmt;
 
@@ -25,7 +27,9 @@ pub const UNIT: f64 = 1000.0;
 /// f64 represents exactly.
 pub const WEIGHT_MAX: i32 = 999_999;
 
-/// A model comes from [`super::train`], or from a checked [`TrainedModel`](super::TrainedModel) of another node.
+/// The advisor's trained classifier: the weights with which it predicts the resolver that people would choose for a
+/// conflict. A model comes from [`super::train`], or from a checked [`TrainedModel`](super::TrainedModel) of another
+/// node.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Model {
@@ -40,7 +44,8 @@ pub struct Model {
     pub(super) calibration: Calibration,
 }
 
-/// Turns scores into confidence. The two fields are in thousandths.
+/// Two parameters that turn the model's raw scores into probabilities, fitted so that its confidence matches how often
+/// it is right. Both are in thousandths.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Calibration {
@@ -50,7 +55,7 @@ pub struct Calibration {
     pub slips: u32,
 }
 
-/// The decisions that a model was trained on.
+/// Facts about the training data of a model: how many decisions it learned from, and the time of the last one.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
@@ -67,7 +72,7 @@ pub struct Origin {
     pub seed: u64,
 }
 
-/// The text is not a model of this version.
+/// The reason why a stored JSON text cannot be loaded as the advisor's model by this version of Folkmoot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unreadable {
     /// The model has this many bytes, which is above the limit.
@@ -92,7 +97,7 @@ pub enum Advice {
     Abstain(Why),
 }
 
-/// Why there is no advice.
+/// The reason why the advisor abstains from suggesting a resolver for a conflict.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Why {
     /// The training data had too few decisions on this field.

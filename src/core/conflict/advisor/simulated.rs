@@ -1,12 +1,13 @@
-//! SIMULATED decisions, for tests and measurements only. The operators follow fixed habits and sometimes make mistakes.
-//! No person made these decisions. Label every figure derived from them as simulated.
+//! SIMULATED decisions on conflicts, to train and evaluate the advisor in tests and measurements only. The simulated
+//! operators follow fixed habits and sometimes make mistakes. No person made these decisions. Label every figure
+//! derived from them as simulated.
 
 use super::case::{Case, Decision, Kind, STRATEGIES, Severity};
 use super::habit::Habits;
 use crate::crdt::Resolver::{self, *};
 
-/// A simulated person, who follows one habit. The table in `docs/internals/figures.md` lists each operator under its
-/// `name`.
+/// A simulated person, who chooses the resolver for each conflict by a fixed rule. The table in
+/// `docs/internals/figures.md` lists each operator under its `name`.
 #[derive(Clone, Copy, Debug)]
 pub struct Operator {
     pub name: &'static str,

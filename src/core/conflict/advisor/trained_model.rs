@@ -1,7 +1,8 @@
-//! The active model. It is stored in the document `advisor/model`, which is the same on every node.
+//! The advisor's active model, in the form in which it is replicated: as JSON in the document `advisor/model`, which is
+//! the same on every node.
 //!
-//! A case includes the habit of the person who last decided on the field. All nodes read this habit from the document,
-//! so nodes with equal clocks get the same advice.
+//! One input of the model is the *habit* of the person who last resolved a conflict of the field: how often they chose
+//! each resolver. All nodes read this habit from the document, so nodes with equal clocks get the same advice.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ use crate::crdt::Resolver;
 /// into one register, whose limit is 1 MiB.
 pub const TRAINED_MODEL_BYTES_MAX: usize = 3 * MODEL_BYTES_MAX;
 
-/// A model, with the facts about its training.
+/// The advisor's model as the cluster stores it: the weights, people's earlier choices on each field, and the facts
+/// about the training.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct TrainedModel {
     /// Grows by one with every training.

@@ -1,4 +1,4 @@
-//! Trains a model from decisions: softmax regression by stochastic gradient descent.
+//! Trains the advisor's model from people's decisions on conflicts: softmax regression by stochastic gradient descent.
 //!
 //! Training reads the decisions from the oldest to the newest. After each one it moves the weights a step towards the
 //! choice that was made. All steps have the same size, so the newest decisions count most, and the model follows people
@@ -39,7 +39,8 @@ const TEMPERATURES: u32 = 40;
 /// Shares of slips that are tried with each temperature, in thousandths.
 const SLIPS: [u32; 10] = [0, 20, 40, 60, 80, 100, 130, 160, 200, 250];
 
-/// There are too few decisions, so the advisor stays off.
+/// The reason why the advisor cannot be trained: people have resolved too few conflicts, in total or with any one
+/// strategy. The advisor stays off.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TooFew {

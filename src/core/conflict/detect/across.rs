@@ -1,4 +1,6 @@
-//! Conflicts across documents: limits over a collection, and exclusive values.
+//! Checks the rules of a schema that involve several documents, and reports each violation as a conflict. A rule with
+//! `over` sets a limit on a count or a sum over another collection. A rule with `exclusive` demands that no two
+//! documents have the same value in a field.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -15,23 +17,25 @@ use crate::document::rule::{Over, Rule};
 
 type Fields = Map<String, Json>;
 
-/// The rules of some collections, with copies of all documents that they read.
+/// One pending check of the rules that involve several documents (`over` and `exclusive`). It holds the rules of some
+/// collections and copies of all documents that they read, so that the slow check can run without the replica's lock.
 #[derive(Clone, Debug, Default)]
 pub struct RuleCheck {
     detectors: BTreeMap<Box<str>, Arc<ConflictDetector>>,
     copies: BTreeMap<Box<str>, Collection>,
 }
 
-/// The fields that rules read, by `collection/id`. As JSON text, they take a tenth of the memory of a map.
+/// The copy of one collection within a [`RuleCheck`]: for each `collection/id`, only the fields that the rules read.
+/// The fields are kept as JSON text, which takes a tenth of the memory of a map.
 #[derive(Clone, Debug, Default)]
 struct Collection {
     documents: BTreeMap<Box<str>, Box<[u8]>>,
     bytes: usize,
-    /// Remembers for the first names of fields whether a rule reads them.
+    /// Caches for each field name whether a rule reads the field, for the first [`NAMES_MAX`] names.
     is_read: BTreeMap<String, bool>,
 }
 
-/// The result of a [`RuleCheck`].
+/// The result of a [`RuleCheck`]: the violations of the rules that involve several documents, as conflicts.
 #[derive(Clone, Debug, Default)]
 pub struct BrokenRules {
     /// The listed conflicts of each collection.
@@ -42,7 +46,8 @@ pub struct BrokenRules {
     pub(crate) reads: usize,
 }
 
-/// The conflicts of one collection.
+/// Collects the violations of one collection's rules during a check. It lists a limited number of them as conflicts,
+/// and only counts the rest.
 #[derive(Default)]
 struct Found {
     listed: Vec<Conflict>,
@@ -145,7 +150,8 @@ const PAIRS_STEPS_MAX: u64 = 8 * STEPS_MAX;
 /// about 5 µs.
 pub const DOCUMENTS_MAX: usize = 1 << 17;
 
-/// The maximum size of the fields that the rules read from one collection: 256 bytes for each of the most documents.
+/// The maximum size of the fields that the rules read from one collection: 256 bytes for each document, if the
+/// collection has the maximum number of them.
 const BYTES_MAX: usize = 256 * DOCUMENTS_MAX;
 
 /// Documents can have any number of different fields, so a check remembers only this many names.
@@ -247,7 +253,8 @@ fn contentions(rule: &Rule, field: &str, collection: &Collection, found: &mut Fo
     }
 }
 
-/// Fails if the rule cannot be checked at all.
+/// Checks a rule with `over` for each document of `collection`, and adds the violations to `found`. Fails if the rule
+/// cannot be checked at all.
 fn bounds(
     ready: &Ready,
     over: &Over,
@@ -315,7 +322,8 @@ fn number(sum: f64) -> Json {
     if whole { Json::from(sum as i64) } else { Json::from(sum) }
 }
 
-/// A condition of the form `item.field == id` or `item.field == doc.field`.
+/// The `where` of a rule, if it has the form `item.field == id` or `item.field == doc.field`. Such a rule runs as an
+/// equi-join, and does not evaluate the condition for every pair of documents.
 struct Join {
     item: String,
     /// `None` stands for the document's id.

@@ -10,7 +10,7 @@ use super::bounds::ENTRIES_MAX;
 use super::path::{Path, Trail};
 use super::rules::{Removal, Strategy};
 
-/// A change that a side made at a path.
+/// What one side of a three-way merge did at a path, or what the result has there: a value or a removal.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
     /// The side wrote this value.
@@ -60,7 +60,7 @@ impl fmt::Display for Why {
     }
 }
 
-/// A change that is not in the result.
+/// An entry in the report of a three-way merge: a change that some sides made, but that lost and is not in the result.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Overruled {
     /// The position within the value.
@@ -75,7 +75,8 @@ pub struct Overruled {
     pub why: Why,
 }
 
-/// A path that several sides changed differently.
+/// An entry in the report of a three-way merge: a path that several sides changed differently, and how the merge
+/// resolved it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settled {
     /// The position within the value.
@@ -86,16 +87,19 @@ pub struct Settled {
     pub why: Why,
 }
 
-/// A list of side indexes. The merge numbers the sides internally from the newest to the oldest.
+/// A list of sides (the versions that are merged), by index. The merge numbers the sides internally from the newest to
+/// the oldest.
 pub(super) type Sides = SmallVec<[usize; 4]>;
 
-/// The report while it is being built. It refers to sides by their internal index, and borrows the values.
+/// Collects the report of a three-way merge while the merge runs: the lost changes and the contested paths. It refers
+/// to sides by their internal index, and borrows the values.
 #[derive(Debug, Default)]
 pub(super) struct Account<'a> {
     pub overruled: Vec<Loss<'a>>,
     pub settled: Vec<Settlement>,
 }
 
+/// An [`Overruled`] change while the merge runs.
 #[derive(Debug)]
 pub(super) struct Loss<'a> {
     pub path: Path,
@@ -104,6 +108,7 @@ pub(super) struct Loss<'a> {
     pub why: Why,
 }
 
+/// A [`Settled`] path while the merge runs.
 #[derive(Debug)]
 pub(super) struct Settlement {
     pub path: Path,

@@ -16,7 +16,7 @@ pub const NODES_MAX: usize = 1 << 20;
 /// The maximum length of each list in a report (`overruled` and `settled`). Each list takes up to about 1 MB.
 pub const ENTRIES_MAX: usize = 4096;
 
-/// The limit that a value exceeds.
+/// The limit that an input of a merge exceeds: the depth of nesting, or the total number of JSON values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Excess {
     Depth,

@@ -9,7 +9,8 @@ use serde_json::Value as Json;
 
 use crate::crdt::alignment::{Source, align, identity, indexes};
 
-/// One side replaces the elements `start..end` of the base.
+/// One hunk in the diff between the base list and the list of one side: the side replaces the elements `start..end` of
+/// the base with `after`.
 struct Edit<'a> {
     side: usize,
     start: usize,

@@ -63,7 +63,8 @@ impl<'a> Entries<'a> {
     }
 }
 
-/// The key that the merge is currently visiting.
+/// The object key that the merge is currently visiting, as it steps through the sorted keys of the base and of all
+/// sides together.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Key<'a> {
     pub name: &'a str,
@@ -101,8 +102,8 @@ pub(super) fn next_key<'a>(base: &Entries<'a>, sides: &[Entries<'a>]) -> Option<
     smallest.map(|name| Key { name, everywhere })
 }
 
-/// A list in which each element has a unique identity. The identity is the canonical encoding of the element or of its
-/// merge keys.
+/// The elements of a list, indexed by a unique identity, so that the merge can find the same element in the base and in
+/// each side. The identity is the canonical encoding of the element or of its merge keys.
 #[derive(Debug, Default)]
 pub(super) struct Elements<'a> {
     pub in_order: Vec<(Vec<u8>, &'a Json)>,

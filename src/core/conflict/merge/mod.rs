@@ -75,7 +75,7 @@ use walk::{View, Views, Walk};
 
 use crate::crdt::Value;
 
-/// A value to merge.
+/// One of the concurrent versions that a three-way merge combines, with a rank that says how new it is.
 #[derive(Clone, Copy, Debug)]
 pub struct Side<'a> {
     /// The whole value as this side wrote it.
@@ -84,7 +84,7 @@ pub struct Side<'a> {
     pub rank: u64,
 }
 
-/// The result of a merge.
+/// The result of a three-way merge: the merged value, and a report of the contested paths and the lost changes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Merged {
     /// The result of the merge.

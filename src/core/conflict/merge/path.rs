@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Path(pub Vec<Step>);
 
-/// A step into a value.
+/// One step of a [`Path`] into a JSON value: it selects a member of an object, or an element of a list.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// A key of an object.
@@ -94,7 +94,8 @@ enum Last<'t> {
     Member(&'t Json),
 }
 
-/// The names of a trail's steps, for comparison with patterns.
+/// The steps of the merge's current path (a [`Trail`]) as strings, which are matched against the path patterns in the
+/// merge rules.
 pub(super) type Names<'t> = SmallVec<[Cow<'t, str>; 8]>;
 
 impl<'t> Trail<'t> {

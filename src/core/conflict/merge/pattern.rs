@@ -1,5 +1,5 @@
-//! Patterns for paths: `spec.*.replicas`, `spec."a.b"`. A star matches exactly one step. An element of a list matches
-//! by the value of its merge key.
+//! The patterns with which merge rules select paths within a JSON value: `spec.*.replicas`, `spec."a.b"`. A star
+//! matches exactly one step. An element of a list matches by the value of its merge key.
 
 use std::fmt;
 
@@ -10,6 +10,9 @@ use super::path::is_bare;
 /// The maximum number of steps in a pattern. This is also the nesting limit of values.
 const SEGMENTS_MAX: usize = super::bounds::DEPTH_MAX;
 
+/// A path with wildcards, such as `spec.*.replicas`, which selects the parts of a JSON value that a merge rule applies
+/// to.
+///
 /// Patterns are ordered by length. Patterns of equal length are compared from left to right, and a star sorts before a
 /// name. If two patterns match the same path, the more specific pattern sorts last.
 #[derive(Clone, Debug, PartialEq, Eq)]

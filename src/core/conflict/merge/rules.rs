@@ -1,4 +1,5 @@
-//! The merge rules that a person writes.
+//! The rules with which a user configures the three-way merge of a JSON value, path by path. They are the setting
+//! `merge` of a field in a schema, or of a rule in a policy.
 //!
 //! ```toml
 //! default = "newest"
@@ -42,7 +43,7 @@ pub const PATTERNS_MAX: usize = 256;
 const KEYS_MAX: usize = 8;
 
 named! {
-    /// Decides between different changes of the same path.
+    /// What a three-way merge does if several sides changed the same path differently.
     #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
     pub enum Strategy {
         /// The change of the newest side.
@@ -66,7 +67,7 @@ named! {
 }
 
 named! {
-    /// Decides between an edit and a removal of the same path.
+    /// What a three-way merge does if one side edited a path and another side removed it.
     #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
     pub enum Removal {
         /// The edit wins.
@@ -79,7 +80,7 @@ named! {
     }
 }
 
-/// How a list merges.
+/// How a three-way merge treats the list at a path: as one value, as a set, or as objects that are matched by a key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum ListRule {
     /// The list is one value.
@@ -91,7 +92,8 @@ pub enum ListRule {
     Keyed(Vec<String>),
 }
 
-/// The strategies and list rules, by path.
+/// A user's configuration of the three-way merge: for each path, the strategy for conflicting changes, how a list
+/// merges, and whether an object merges as one value. It also says whether a removal beats an edit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "Written")]
 pub struct Rules {
@@ -103,7 +105,7 @@ pub struct Rules {
     atomic: Vec<Pattern>,
 }
 
-/// The rules are invalid. Lines and columns count from 1.
+/// An error in the text of the merge rules, with its position. Lines and columns count from 1.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}, column {column}: {cause}")]
 pub struct RulesError {
@@ -263,7 +265,8 @@ impl TryFrom<Written> for Rules {
     }
 }
 
-/// A table from patterns to rules that are not parsed yet.
+/// The table `strategies` or `lists` of the merge rules as the user wrote it: path patterns and their rules, both not
+/// parsed yet.
 #[derive(Default)]
 struct Table(BTreeMap<String, Json>);
 

@@ -1,4 +1,5 @@
-//! Applies a strategy to different values: picks one, or adds up numbers.
+//! Settles a path that the sides of a three-way merge changed differently, by the path's strategy: picks one of the
+//! values (the newest, the oldest, the largest or the smallest), or adds up the changes of a number.
 
 use std::cmp::Ordering;
 

@@ -81,7 +81,8 @@ fn missing_elements<'a>(
     Ok(())
 }
 
-/// The input and the result of a merge. The sides have the same order as in the report.
+/// A finished merge that is to be verified: its inputs, its result and its report. The sides have the same order as in
+/// the report.
 pub(super) struct Case<'a, 'm> {
     pub rules: &'m Rules,
     pub base: Option<&'a Json>,

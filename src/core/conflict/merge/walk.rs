@@ -16,7 +16,8 @@ use super::path::Trail;
 use super::rules::{ListRule, Removal, Rules, Strategy};
 use super::settle::{pick, sum};
 
-/// The value of one side at a path. The newest side has the number 0.
+/// The value that one side (one of the versions that are merged) has at the current path, or `None` if it has nothing
+/// there. The newest side has the number 0.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct View<'a> {
     pub side: usize,
@@ -25,7 +26,8 @@ pub(super) struct View<'a> {
 
 pub(super) type Views<'a> = SmallVec<[View<'a>; 4]>;
 
-/// Sides that made the same change.
+/// The sides of a merge that made the same change at the current path: they all wrote `value`, or all removed the value
+/// if it is `None`.
 #[derive(Clone, Debug)]
 pub(super) struct Group<'a> {
     pub value: Option<&'a Json>,
@@ -35,7 +37,7 @@ pub(super) struct Group<'a> {
 
 pub(super) type Groups<'a> = SmallVec<[Group<'a>; 2]>;
 
-/// The change to the base at a path.
+/// The result of the merge at one path, expressed as a change to the base so that unchanged parts need no copy.
 #[derive(Debug)]
 pub(super) enum PathOutcome<'a> {
     Base,
@@ -46,7 +48,8 @@ pub(super) enum PathOutcome<'a> {
     Whole(Json),
 }
 
-/// How a value merges with other values of its type.
+/// How the merge treats a value: as an object that merges by key, as a list that merges by its rule, or as a single
+/// value. Only values of the same kind merge with each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind<'r> {
     Object,
@@ -54,6 +57,7 @@ enum Kind<'r> {
     One,
 }
 
+/// The state of one three-way merge while it descends through the values: the rules, and the report so far.
 #[derive(Debug)]
 pub(super) struct Walk<'a, 'r> {
     rules: &'r Rules,

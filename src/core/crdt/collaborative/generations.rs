@@ -1,13 +1,14 @@
-//! Keeps a removed `text` or `json` value from returning with a concurrent edit.
+//! Keeps a removed `text` or `json` value from coming back when another node edits it concurrently with the removal.
 //!
 //! An edit often stores the whole value, so it would survive the removal with all the old content. Therefore each value
 //! has a *generation*: an entry with an id, which only a creation and a plain put write. Each other writer stores a
-//! *tie*: an entry with the ids of the generations that it saw. If none of them is left, readers ignore all entries of
-//! that writer. Entries without a tie always count: the writer of a generation stores none, and neither did version
-//! 0.2.
+//! *tie*: an entry with the ids of the generations that it saw. If none of these generations is left, readers ignore
+//! all entries of that writer. Entries without a tie always count: the writer of a generation stores none, and neither
+//! did version 0.2.
 //!
-//! The first edit of a value from before the schema leaves that value in place, as the first generation. Its id is a
-//! hash of the dots, and is odd. Other ids are even.
+//! A field may still have an *older value* of another type, from before the schema declared it as `text` or `json`. The
+//! first edit leaves that value in place, as the first generation. The id of this generation is a hash of the value's
+//! dots, and is odd. Other ids are even.
 //!
 //! ```text
 //! generation, tie   the kind `bytes` u8 | id u64…

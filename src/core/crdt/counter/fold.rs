@@ -1,4 +1,6 @@
-//! Folds the shares of [forgotten](crate::engine::members::forgetting) members into one entry.
+//! Compacts a counter: replaces the shares (the counts of single replicas) of members that the cluster has
+//! [forgotten](crate::engine::members::forgetting) for good by one entry, the *fold*. Otherwise a counter would keep an
+//! entry for every host that has ever incremented it.
 //!
 //! A plain sum would be wrong, because assignments and removals have copies of the single shares, and subtract them.
 //! Rewriting these copies would be wrong too: the rewritten assignment would compete with a concurrent one. So a fold
@@ -8,8 +10,9 @@
 //! does not know has then seen all of them. So the fold adds nothing to such an assignment, and such a removal cancels
 //! it. A removal is recognized by its copy of one folded share, the *witness*, or by its copy of a fold.
 //!
-//! Two voters may fold at once. Both fold up to some mark, so the fold with the higher mark contains the other one, and
-//! readers count only that.
+//! The cluster lists its forgotten members in numbered records, called *marks*, and a fold covers all marks up to some
+//! number. So if two voters fold at once, the fold with the higher mark contains the other one, and readers count only
+//! the higher fold.
 //!
 //! ```text
 //! fold     the kind `bytes` u8 | first mark u64 | last mark u64 | witness: writer u64, version u64 | amount…
@@ -33,10 +36,13 @@ use crate::crdt::live::Live;
 use crate::crdt::map;
 use crate::crdt::value::Value;
 
-/// The shares that can no longer change. Every member has them, and whatever it wrote before it had them is here.
+/// Says which shares of counters can no longer change, and may therefore be folded into one entry: those of the nodes
+/// that the cluster has forgotten, up to a given *mark* (a numbered record of forgotten nodes). The caller guarantees
+/// that every member has these shares, and that this node has all that a member wrote before it had them.
 #[derive(Clone, Copy, Debug)]
 pub struct Final<'a> {
-    /// The number of the mark that has forgotten a node, by the [key](crate::clock::NodeId::key) of the node.
+    /// For each forgotten node, the number of the mark that lists it, by the [key](crate::clock::NodeId::key) of the
+    /// node.
     pub marks: &'a BTreeMap<u64, u64>,
     /// The shares are those of the nodes with marks up to this one.
     pub last: u64,
@@ -50,7 +56,9 @@ impl Final<'_> {
     }
 }
 
-/// The shares of the nodes with the marks from `first` to `last`.
+/// One entry of a counter that replaces the shares of many forgotten nodes: those that are listed in the marks (the
+/// numbered records of forgotten nodes) from `first` to `last`. It stores what these shares add to the count under each
+/// assignment that it knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Fold {
     first: u64,
@@ -116,7 +124,7 @@ impl Fold {
     }
 }
 
-/// The node of the copy of a fold.
+/// Stands in for the node in the copy of a fold, because a fold belongs to no node.
 pub(super) const NO_NODE: u64 = 0;
 
 /// Only the copies of an assignment decide what the shares add to it.
@@ -168,7 +176,8 @@ pub(crate) fn plan(
     ops
 }
 
-/// The parts of a counter that are not folded.
+/// A working copy of a counter's state while a fold is planned: its assignments, the shares that are not folded, and
+/// the copies of removed shares. The plan compares the count with and without the folded shares to find what they add.
 struct Count {
     assignments: Vec<Assignment>,
     shares: Vec<Share>,

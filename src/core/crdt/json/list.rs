@@ -1,4 +1,4 @@
-//! The order of a list whose elements have moved.
+//! Adds a move operation to the lists of a `json` field, and works out the order in which readers see the elements.
 //!
 //! Automerge cannot move an element, and a copy would miss concurrent edits and removals. So a moved element stays
 //! where it is stored, and the move inserts a *pointer*: bytes with the id of the element's value. Readers see the
@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use automerge::transaction::Transactable;
 use automerge::{AutoCommit, AutomergeError, ObjId, ROOT, ReadDoc, ScalarValue};
 
-/// The indexes that Automerge has for one element.
+/// Where one element of a list is in the underlying Automerge list: the index at which its value is stored, and the
+/// indexes of the pointers that moves have inserted for it. Readers see a moved element at its first pointer.
 #[derive(Clone, Debug)]
 pub struct Element {
     pub stored: usize,

@@ -1,4 +1,6 @@
-//! Compares a merged JSON value with the concurrent versions that it was merged from.
+//! Finds the changes that Automerge's merge of a `json` field has lost, so that they can be reported as a conflict. To
+//! do so, it compares the merged value with the concurrent versions that it was merged from. It also removes the
+//! duplicates that arise if several writers add an element with the same identity to a list.
 //!
 //! Each version is a snapshot with its whole history, so it says which parts its writer knew. If the merged value lacks
 //! a part of a version, then either another writer knew the part and replaced it, or the part is lost.
@@ -16,10 +18,11 @@ use crate::crdt::alignment::Identity;
 use crate::crdt::collaborative::{KEY, Version, actor, commit, mark};
 
 type ById<'a> = FxHashMap<&'a ObjId, &'a Part>;
-/// For each op, the values that it has replaced.
+/// For each Automerge op that has overwritten or deleted something, the ids of the values that it has replaced.
 type Replacements = FxHashMap<ObjId, Vec<ObjId>>;
 
-/// One of the concurrent versions.
+/// One of the concurrent versions of a `json` value that were merged: the Automerge document of its writer, and the
+/// parts that were visible in it, by id.
 struct Side<'a> {
     document: &'a AutoCommit,
     shown: ById<'a>,
@@ -76,8 +79,8 @@ fn doubles(list: &Part, sides: &[Side<'_>]) -> Vec<usize> {
     repeats(list).filter(|(identity, _)| !meant.contains(identity)).map(|(_, index)| index).collect()
 }
 
-/// Of the elements with one identity, all but that with the highest id. So nodes that have different versions never
-/// remove all of them.
+/// The duplicates in a list: among elements with the same identity, all but the one with the highest id. So nodes that
+/// have different versions never remove all of these elements.
 fn repeats(list: &Part) -> impl Iterator<Item = (Identity<'_>, usize)> {
     let (mut elements, mut seen) = (Vec::from_iter(&list.children), FxHashSet::default());
     elements.sort_by(|a, b| b.id.cmp(&a.id));
@@ -99,7 +102,8 @@ fn replacements(changes: &[automerge::Change]) -> Replacements {
     replaced
 }
 
-/// Finds the changes that one side has lost.
+/// Walks one of the concurrent versions of a `json` value (a *side*) beside the merged value, and collects the changes
+/// of that side that the merge has lost.
 struct Search<'a> {
     sides: &'a [Side<'a>],
     side: &'a Side<'a>,

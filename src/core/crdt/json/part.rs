@@ -1,4 +1,5 @@
-//! Reads a JSON value, with the id of each part.
+//! Reads the Automerge document of a `json` field into a tree, in which each object, list and scalar keeps the id of
+//! the op that wrote it. The ids let an edit address a part, and let a merge recognize the part in another version.
 
 use automerge::{AutoCommit, ObjId, ObjType, Prop, ReadDoc, ScalarValue, Value};
 use serde_json::{Map, Value as Json};
@@ -6,16 +7,17 @@ use serde_json::{Map, Value as Json};
 use super::list;
 use crate::crdt::alignment::{Identity, identity_by};
 
-/// A value that readers see, or a part of it.
+/// A node in the tree of a `json` field's value: an object, a list or a scalar as readers see it, with its Automerge id
+/// and its children.
 #[derive(Debug)]
 pub struct Part {
-    /// The op that wrote it.
+    /// The Automerge op that wrote this part.
     pub id: ObjId,
-    /// The concurrent values that it hides.
+    /// The concurrent values at the same place that lost against this one.
     pub hidden: Vec<ObjId>,
-    /// Where its parent stores it.
+    /// The key or the index under which the parent stores this part.
     pub prop: Prop,
-    /// An object or a list is empty here.
+    /// The scalar. For an object or a list, this is an empty one, and the content is in `children`.
     pub value: Json,
     /// The members are sorted by their keys.
     pub children: Vec<Part>,

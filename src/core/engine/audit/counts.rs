@@ -15,7 +15,7 @@ use crate::history::audit::Kind;
 const POLICIES_MAX: usize = 256;
 const OTHERS: &str = "others";
 
-/// Counts since the start of the process.
+/// Counters of audit records, conflicts and resolutions since the start of the process, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// The number of records of each kind.

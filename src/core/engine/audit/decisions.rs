@@ -1,5 +1,6 @@
-//! Records changes to policies, schemas and conflict notes (`conflicts/<id>`). Each node records a change when it
-//! receives the change. The record names the author, and refers to the state before the change.
+//! Writes audit records for changes to policies, schemas and *conflict notes*. A note is the document `conflicts/<id>`,
+//! which says how a conflict was decided or escalated. Each node records a change when it receives the change. The
+//! record names the author, and refers to the state before the change.
 
 use std::sync::Arc;
 

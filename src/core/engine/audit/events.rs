@@ -1,4 +1,5 @@
-//! Turns events into records.
+//! Turns the events at this node, such as a new conflict or a change of the members, into audit records. *Grouped*
+//! events share one summary record, so that a burst cannot fill the audit.
 //!
 //! | event | record |
 //! |---|---|
@@ -12,7 +13,7 @@
 //! | a note in `conflicts/<id>` says that a conflict waited too long | `escalated`, with the node that wrote the note |
 //! | a decision changes the value that a resolver chose | `overruled` |
 //! | a change of `policies/…` or `schemas/…` | `policy_changed` |
-//! | a change of `members/…` | `member_changed`: joined, left, expired, evicted, back. Grouped if ephemeral members cause many |
+//! | a change of `members/…` | `member_changed`: joined, left, expired, evicted, back. Grouped if many are ephemeral |
 //! | a change of `tokens/…` | `token_changed`: created, revoked, edited, deleted |
 //! | an incident, or a store that was rebuilt | `damage` |
 
@@ -186,8 +187,9 @@ impl Audit {
         self.record(about(self.entry(Kind::Resolved, cx.now), conflict).detail(present(detail)), cx);
     }
 
-    /// Every member records this change. If each of them signed its record, one join would cause a write at every
-    /// member. So only the voters do, the member itself, and the node that made the change.
+    /// Records that a member has joined, left or returned. Every member records this change. If each of them published
+    /// a signed head for its record, one join would cause a write at every member. So only the voters do that, the
+    /// member itself, and the node that made the change.
     pub(in crate::engine) fn record_member(
         &mut self,
         node: &NodeId,

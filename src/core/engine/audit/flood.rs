@@ -24,6 +24,7 @@ pub const GROUP_MS: u64 = 1_000;
 const FIELDS_MAX: usize = 32;
 const NAMED_MAX: usize = 16;
 
+/// A token bucket for audit records about conflicts, with the groups that collect the conflicts beyond its limit.
 #[derive(Debug)]
 pub struct Flood {
     /// The remaining budget of the rate limit. Each individual record costs 1,000 units.
@@ -33,6 +34,7 @@ pub struct Flood {
     groups: BTreeMap<Kind, Group>,
 }
 
+/// The conflicts beyond the rate limit that will share one summary record.
 #[derive(Debug, Default)]
 struct Group {
     since_ms: u64,

@@ -1,4 +1,4 @@
-//! The audit's chain in memory. The disk stores the same rows.
+//! Holds this node's audit log in memory, and appends records to its hash chain. The disk stores the same rows.
 //!
 //! The number of records and their total size are limited. [`retain`](super::retain) removes the oldest records. If too
 //! many records wait for the disk, new records are dropped. A later record reports how many were dropped.
@@ -80,7 +80,8 @@ pub struct Audit {
     pub(super) rows: Rows,
 }
 
-/// The audit reads the documents, and asks for commits.
+/// What the replica lends to the audit for one call. The audit only reads the documents and the members, and uses the
+/// outbox to ask for a commit of its records.
 pub(in crate::engine) struct Context<'a> {
     pub now: Now,
     pub documents: Documents<'a>,

@@ -1,4 +1,5 @@
-//! The audit of this replica: a chain of records about findings and decisions.
+//! The audit log of this node: a tamper-evident hash chain of records about conflicts, decisions, and changes of
+//! members, policies and tokens. This folder decides what is recorded and kept, and `history::audit` defines the chain.
 //!
 //! | file | purpose |
 //! |---|---|

@@ -1,4 +1,6 @@
-//! Publishes this node's own signed head as the field `audit` of `members/<node>`, in hex.
+//! Publishes this node's *signed head*: its signature over the newest record of its audit chain. The node writes it in
+//! hex to the field `audit` of `members/<node>`. So it is replicated to the other members, which can then detect a
+//! later change of the chain.
 
 use serde_json::Value as Json;
 

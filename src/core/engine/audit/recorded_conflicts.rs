@@ -29,6 +29,8 @@ const WITHIN: &str = "";
 /// recorded again after a restart.
 pub const RECORDED_CONFLICTS_MAX: usize = 65_536;
 
+/// The open conflicts whose beginning the audit has recorded. They are stored, so that a restart neither records a
+/// conflict twice nor misses its end.
 #[derive(Debug, Default)]
 pub struct RecordedConflicts {
     /// The recorded conflicts. The outer key is the collection whose rules found the conflict. The inner key is the id.
@@ -45,7 +47,8 @@ fn key_of(id: &str) -> Vec<u8> {
 }
 
 impl RecordedConflicts {
-    /// True if so many conflicts wait that a rule or a policy is the likely cause. What these derive may then be grouped.
+    /// True if so many conflicts wait that a rule or a policy is the likely cause. The records of the conflicts that a
+    /// rule or a policy causes may then be grouped.
     pub(super) fn are_many(&self) -> bool {
         self.len as u64 >= BURST
     }

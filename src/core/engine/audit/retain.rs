@@ -1,5 +1,5 @@
-//! Removes the oldest records if there are too many or if they are too old. Such a removal is called a *cut*. A cut
-//! always ends at one of this node's own signed heads, so the remaining records can still be verified. See
+//! Removes the oldest audit records if there are too many or if they are too old. Such a removal is called a *cut*. A
+//! cut always ends at one of this node's own signed heads, so the remaining records can still be verified. See
 //! [`retention`](crate::history::audit::retention).
 
 use super::Context;

@@ -1,4 +1,4 @@
-//! Changes to the tree `audit` that are not on disk yet.
+//! The audit's write buffer: the changes to the store's tree `audit` that wait for the next commit.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 /// hundred thousand signed heads. Records have a separate, smaller limit: [`UNSTORED_MAX`](super::log::UNSTORED_MAX).
 pub const WAITING_MAX: usize = 1 << 18;
 
-/// The latest change of each key.
+/// The audit's writes that wait for the next commit. It keeps the latest value of each key, or `None` to remove the
+/// key.
 #[derive(Debug, Default)]
 pub struct Rows(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 

@@ -1,5 +1,6 @@
-//! Stores the signed heads of all members, including this node. Many nodes store each one, so no single node can change
-//! it.
+//! Stores the signed heads of all members, including this node. A *signed head* is a node's signature over the newest
+//! record of its audit chain. Many nodes store each one, so no single node can rewrite its audit and replace the
+//! signatures too.
 //!
 //! Each signed head is a row in the tree `audit`, with the key `01 | node (32) | index u64 BE | hash (32)`. These keys
 //! sort after this node's chain and before the imported chains. If two signed heads have the same index but different
@@ -19,6 +20,7 @@ pub const OWN_SIGNED_HEADS_MAX: usize = 2_048;
 /// signed heads for each node, the total is about 80 MB.
 pub const NODES_MAX: usize = 4_096;
 
+/// The signed heads of audit chains that this node stores, by the node that signed them.
 #[derive(Debug)]
 pub struct SignedHeads {
     of: BTreeMap<NodeId, BTreeMap<(u64, Hash), SignedHead>>,
@@ -48,8 +50,8 @@ impl SignedHeads {
         self.of.values().flat_map(BTreeMap::values)
     }
 
-    /// If the limit keeps a present member out, drops the signed heads of a departed one. Its document still has the
-    /// last.
+    /// If the limit on nodes keeps a present member out, drops the signed heads of a member that has left. That
+    /// member's document still has its last signed head.
     pub(super) fn make_room(&mut self, node: &NodeId, has_left: impl Fn(&NodeId) -> bool, rows: &mut Rows) {
         if self.of.len() >= NODES_MAX && !self.of.contains_key(node) && !has_left(node) {
             let departed = self.of.keys().copied().find(has_left);

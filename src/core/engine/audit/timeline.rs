@@ -1,4 +1,4 @@
-//! Records the routine events of a fleet: lost members, new voters, moved VMs and alerts.
+//! Records the routine events of a fleet in the audit: lost members, new voters, moved VMs and alerts.
 //!
 //! The audit removes its oldest records first, so these events must not fill it. They have a budget, and beyond it they
 //! are only counted. In a year they take at most 28,328 records. Even together with the [turnover](super::turnover),
@@ -29,17 +29,20 @@ const REPORT_MS: u64 = 60_000;
 /// The record with the counts names this many hosts.
 const HOSTS_MAX: usize = 8;
 
-/// All times are monotonic, in ms.
+/// The rate limit for audit records of routine events, such as lost members, moved VMs and alerts. It keeps them from
+/// pushing other records out of the audit. Events beyond the limit are only counted. All times are monotonic, in ms.
 #[derive(Debug, Default)]
 pub struct Budget {
-    /// Each record moves this time ahead.
+    /// The time at which the budget is full again. Each record moves it ahead.
     spent_until_ms: u64,
-    /// The same for each recent event. Only an event that gets a record is added, so the budget bounds this map.
+    /// The same time for the repeats of each recent event. Only an event that gets a record is added, so the budget
+    /// bounds this map.
     repeats: BTreeMap<String, u64>,
     left_out: Option<LeftOut>,
     next_report_ms: u64,
 }
 
+/// Counts the events that exceeded the budget, until one summary record reports them.
 #[derive(Debug)]
 struct LeftOut {
     kind: Kind,

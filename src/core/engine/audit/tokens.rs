@@ -1,4 +1,4 @@
-//! Records the changes of access tokens.
+//! Writes an audit record when an access token is created, edited, revoked or deleted.
 //!
 //! The document of a token says who created it and who revoked it. So every node records both events, even a node that
 //! was away and receives them together. No record contains the hash of the secret.
@@ -14,9 +14,11 @@ use super::{Audit, Context};
 use crate::document::collections::TOKENS;
 use crate::history::audit::{Entry, Kind};
 
-/// The last recorded state of each token that this node stores.
+/// The state of each access token as the audit last recorded it, by the name of the token's document. A comparison with
+/// this state tells which change to record next.
 pub(super) type RecordedTokens = BTreeMap<Arc<str>, RecordedToken>;
 
+/// Hashes of an access token's rights and of its revocation, which are enough to notice a change.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct RecordedToken {
     grant: blake3::Hash,

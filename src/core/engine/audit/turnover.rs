@@ -1,4 +1,5 @@
-//! Keeps the joins and ends of ephemeral members from pushing other records out of the audit.
+//! Rate-limits the audit records about ephemeral members, which join and leave all the time, so that these records do
+//! not push others out of the audit.
 //!
 //! With 500 replacements a day, a record for each would fill the audit in two months. So after a burst, the changes of
 //! an hour share one record. Together with one single record an hour, that makes 17,520 a year, a quarter of the audit.
@@ -13,9 +14,11 @@ const BURST: u64 = 256;
 /// A shared record names this many of the members that have joined, which keeps a year of them at about 10 MB.
 const NAMED_MAX: usize = 32;
 
+/// The rate limit for audit records about ephemeral members that join or leave. The changes beyond the limit share one
+/// record an hour.
 #[derive(Debug, Default)]
 pub struct Turnover {
-    /// Each single record moves this time an hour ahead, in ms.
+    /// The time at which the budget is full again, in ms. Each record for a single change moves it an hour ahead.
     spent_until_ms: u64,
     group: Option<Group>,
 }

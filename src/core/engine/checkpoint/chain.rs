@@ -1,6 +1,8 @@
-//! Reads the files of a chain side by side, in the order of the documents. Only a restore keeps the documents.
+//! Verifies and restores a *chain* of checkpoints: a full one, and the incremental ones that follow it. The files are
+//! read side by side in the order of the documents' names, so only a restore has to keep the documents in memory.
 //!
-//! Each way of reading makes the checks of a start: valid pages, a clock that covers every dot, and the right digests.
+//! Each way of reading makes the same checks as a node that loads its store: the pages must be valid, the clock must
+//! cover every dot, and the digests must match.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -23,7 +25,8 @@ type Result<T> = std::result::Result<T, CheckpointError>;
 
 const MISMATCH: &str = "its contents do not match its header";
 
-/// A verified chain, in memory.
+/// The state and the consensus registers that were restored into memory from a full checkpoint and its incremental
+/// ones, and have passed all checks.
 #[derive(Debug)]
 pub struct Checkpoint {
     pub(in crate::engine) header: Header,
@@ -53,7 +56,8 @@ impl Checkpoint {
     }
 }
 
-/// The open files of a chain.
+/// A reader over the open files of a full checkpoint and the incremental ones that follow it. It can verify them, load
+/// them into memory, or merge them into one full checkpoint.
 #[derive(Debug)]
 pub struct Chain<R> {
     /// The header of the last checkpoint.

@@ -10,12 +10,14 @@ use crate::clock::Clock;
 use crate::engine::state::{Named, State};
 use crate::engine::{Deferred, Limits};
 
-/// These names take about 8 MiB. After more deletions, a checkpoint is a full one.
+/// The maximum number of dropped documents to remember. Their names take about 8 MiB. After more deletions, the next
+/// checkpoint is a full one.
 const GONE_MAX: usize = 1 << 17;
 /// Up to this number of changed documents, the list is faster than a scan of the snapshot.
 const LOOKED_UP_MAX: usize = 1_024;
 
-/// Reads the feed of changes, and remembers it for longer than the state does.
+/// Remembers which documents have changed or were dropped since a checkpoint, so that the next incremental checkpoint
+/// can save only these. It reads the state's change feed, which forgets its entries much sooner.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct ChangeLog {
     position: u64,
@@ -30,7 +32,8 @@ pub(in crate::engine) struct ChangeLog {
     counted: (Clock, u64),
 }
 
-/// The latest names of a list, each with a position in the feed.
+/// A bounded queue of the names of changed documents, each with its position in the change feed. When it is full, the
+/// oldest name is dropped.
 #[derive(Debug, Default)]
 struct Names {
     names: VecDeque<(u64, Arc<str>)>,

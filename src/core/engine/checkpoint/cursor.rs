@@ -13,14 +13,16 @@ use crate::engine::paxos::Registers;
 /// No document has this many pages. It would take at least 32 GiB.
 const PAGES_MAX: usize = 1 << 24;
 
-/// The rows that come before the documents.
+/// The part of a checkpoint that comes before its documents: the rows of the store's tree `meta` (the clock and the
+/// digests), and the consensus registers. Each file of a chain updates those of its parent.
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     pub meta: BTreeMap<Vec<u8>, Vec<u8>>,
     pub registers: Registers,
 }
 
-/// A page of a document in an incremental checkpoint.
+/// A page of a document as a checkpoint file has it: either the page itself or, in an incremental checkpoint, a
+/// reference to an unchanged page of the previous version.
 #[derive(Clone, Debug)]
 pub(super) enum Saved {
     Page(Page),
@@ -38,6 +40,7 @@ pub(super) fn resolve(pages: &mut [Saved], previous: &[Saved]) -> Result<(), Dam
     Ok(())
 }
 
+/// Reads one checkpoint file, document by document.
 #[derive(Debug)]
 pub(super) struct Cursor<R> {
     pub header: Header,

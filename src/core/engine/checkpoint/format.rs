@@ -25,7 +25,8 @@ pub(super) const BLOCK_BYTES: usize = 56 << 10;
 /// LZ4 cannot compress better than this. The limit prevents a huge allocation if a length is wrong.
 const RATIO_MAX: u64 = 255;
 
-/// The description of a checkpoint.
+/// The header of a checkpoint file, which says who took the checkpoint and when, what it contains, and which checkpoint
+/// it builds on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// Identifies the checkpoint.
@@ -78,6 +79,7 @@ impl Header {
     }
 }
 
+/// One item in the blocks of a checkpoint file.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Record<'a> {
     /// A row of the store's tree `meta`: a replica, the latest stamp, or the digests.
@@ -133,7 +135,8 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Compressed blocks. They have no checksums yet, so they do not depend on the blocks before them.
+/// Compressed blocks of records, ready to be appended to a checkpoint file. They have no checksums yet, so they do not
+/// depend on the blocks before them, and several threads can compress at once.
 #[derive(Debug, Default)]
 pub struct Blocks(Vec<(u64, Vec<u8>)>);
 

@@ -1,15 +1,16 @@
-//! Checkpoints: files that hold the state of a node at one clock, and the registers of the voters.
+//! Checkpoints: backup files that hold the documents of a node at one moment, and the consensus registers of the voters
+//! (the locks and decided fields).
 //!
 //! A *full* checkpoint holds every document. An *incremental* one holds the documents that changed since its *parent*.
-//! A *chain* is a full checkpoint and the incremental ones that follow it. `docs/internals/formats.md` describes the
-//! format.
+//! A *chain* is a full checkpoint and the incremental ones that follow it. *Shipped changes* are small incremental
+//! checkpoints that a node writes between two regular ones. `docs/internals/formats.md` describes the format.
 //!
 //! | | |
 //! |---|---|
 //! | `change_log` | tracks the documents that changed since a checkpoint |
 //! | `snapshot` | takes a [`Snapshot`] of a replica, and encodes it |
 //! | `format` | the [`Header`], the blocks and the records of a file |
-//! | `news` | tells whether any change is worth shipping |
+//! | `news` | tells whether any change is worth a new file |
 //! | `pages` | leaves out the unchanged pages of large documents |
 //! | `cursor` | reads one file |
 //! | `chain` | verifies a [`Chain`], or loads it into memory as a [`Checkpoint`] |

@@ -1,7 +1,9 @@
-//! Tells whether a replica has changes that are worth shipping.
+//! Tells whether a replica has changes that are worth *shipping*, which means saving them in a small incremental
+//! checkpoint.
 //!
 //! Hosts, agents and health checks report every few seconds, also in an idle cluster. A restored cluster has no use for
-//! these reports. So they cause no file, and travel with the next other change. So do collected tombstones.
+//! these reports. So they cause no new file, and are saved with the next change that does. The same holds for the
+//! collection of tombstones.
 
 use super::ChangeLog;
 use crate::clock::Clock;
@@ -16,7 +18,9 @@ const REPORTING: [&str; 3] = ["agents", "services", "workers"];
 /// Any change of a larger document counts, because a search for its new entries would delay writers.
 const SEARCHED_PAGES_MAX: usize = 16;
 
-/// The state of a replica at the last call of [`Replica::has_news`](crate::engine::Replica::has_news).
+/// The clock and the counts of a replica at the last call of [`Replica::has_news`](crate::engine::Replica::has_news).
+/// The next call compares the state with them, to tell whether anything has changed that is worth an incremental
+/// checkpoint.
 #[derive(Debug, Default)]
 pub struct Baseline {
     /// See [`Header::ops`](super::Header::ops).

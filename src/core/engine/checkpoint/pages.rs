@@ -14,7 +14,9 @@ const PAGES_MIN: usize = 12;
 /// Each checkpoint copies the list. Beyond this length, the list keeps only the documents that have just changed.
 const DOCUMENTS_MAX: usize = 4_096;
 
-/// For the large documents in the incremental files of a chain: the position of each page, by its hash.
+/// Remembers which pages of large documents the incremental checkpoints of a chain have saved, so that the next one can
+/// refer to an unchanged page instead of saving it again. For each document, it maps the hash of a page to the page's
+/// position.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SavedPages(BTreeMap<Arc<str>, Arc<BTreeMap<u128, u32>>>);
 

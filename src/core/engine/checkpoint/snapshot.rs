@@ -1,4 +1,5 @@
-//! Takes a snapshot of a replica. The snapshot shares its pages with the state, so it needs the replica only briefly.
+//! Takes a snapshot of a replica, and encodes it as a checkpoint file. The snapshot shares its pages with the state, so
+//! it needs the replica's lock only briefly.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -20,7 +21,8 @@ use crate::engine::{Deferred, Loaded, Mutant};
 /// A part ends after the document that brings it to this size. A thread compresses a part in about a millisecond.
 const PART_BYTES: usize = 8 * BLOCK_BYTES;
 
-/// The data that the next incremental checkpoint needs from its parent. A mark is valid until its process ends.
+/// Remembers what a checkpoint has saved, so that the next, incremental checkpoint can save only what has changed
+/// since. A mark is valid only in the process that took the checkpoint.
 #[derive(Clone, Debug, Default)]
 pub struct Mark {
     /// The id of the checkpoint.
@@ -31,7 +33,7 @@ pub struct Mark {
     pages: Arc<SavedPages>,
 }
 
-/// A checkpoint that is not encoded yet.
+/// The contents of a checkpoint, captured from a replica or a store, but not yet encoded as a file.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     /// You can set `id`, `quorum`, `missing` and `last_seen_ms` before you call a method.
@@ -46,7 +48,7 @@ pub struct Snapshot {
     position: Option<(ReplicaId, u64)>,
 }
 
-/// A range of the documents of a snapshot.
+/// A range of the documents of a checkpoint's [`Snapshot`], which one thread can compress independently of the others.
 #[derive(Debug)]
 pub struct Part(Vec<Named>, Arc<SavedPages>);
 

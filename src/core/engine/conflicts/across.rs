@@ -1,4 +1,5 @@
-//! Checks rules over whole collections.
+//! Checks the rules of a schema that span many documents, such as a limit on a sum over a whole collection. A broken
+//! rule is listed as a conflict.
 //!
 //! The replica copies the documents in slices, and keeps the copies up to date until it has all of them. So they show
 //! one moment, and a value that moves between two documents is not seen twice. The caller then evaluates the rules
@@ -23,7 +24,8 @@ const READ_A_MS: u64 = 10;
 /// To copy a document takes as long as to visit this many documents.
 const COPY_COST: usize = 8;
 
-/// The check that is being prepared.
+/// A check of the rules over whole collections, while the replica is still copying the documents that these rules read.
+/// It copies a few in each step, and then hands the check to its caller for evaluation.
 #[derive(Debug, Default)]
 pub(super) struct Copying {
     check: RuleCheck,
@@ -67,7 +69,7 @@ impl Conflicts {
         self.due.extend(lookers);
     }
 
-    /// Follows a change of a schema or a policy.
+    /// Brings the next check forward. Call this after a change of a schema or a policy.
     pub(super) fn hasten_check(&mut self, now: Now) {
         self.has_new_schema = true;
         self.look_at_ms = self.look_at_ms.min(now.mono_ms() + ACROSS_MS);

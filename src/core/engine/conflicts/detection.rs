@@ -31,13 +31,15 @@ use crate::engine::{Event, Mutant, Now};
 
 /// The cost of merging one byte of siblings, in steps. A step takes about 200 ns, so 1 MB takes about half a second.
 const STEPS_PER_BYTE: u64 = 2;
-/// The steps of expressions count this many times in a portion, which so ends after about 6 ms of them.
+/// Each step of an expression counts this many times against the budget of a portion. So a portion ends after about 6
+/// ms of expressions.
 const EXPRESSION_WEIGHT: u64 = 8;
 /// The cost of a conflict that begins or ends, and of an entry in the ledger. A portion so has about 140 new conflicts
 /// of two values, however many fields of a document have one.
 const RECORD_STEPS: u64 = STEPS_MAX / 512;
-/// A start gives a collection its [share](Pace) this many times for the documents with siblings: about three seconds.
-/// The audit records the settled conflicts of further documents a second time.
+/// When a node starts, each collection gets this many [shares of time](Pace) to check its documents with siblings,
+/// which is about three seconds. Further documents are checked later, and the audit then records their settled
+/// conflicts a second time.
 const SHARES_AT_START: usize = 64;
 
 impl Conflicts {
@@ -131,7 +133,8 @@ impl Conflicts {
         }
     }
 
-    /// Checks all documents after a start. What costly expressions leave undone follows in portions.
+    /// Checks all documents after a start. If costly expressions use up the time, the remaining documents follow later,
+    /// in portions.
     pub(in crate::engine) fn detect_in_all(&mut self, cx: &mut Context<'_>) {
         cx.schemas.forget_reshaped();
         let renamed = cx.schemas.with_renames().iter().flat_map(|collection| cx.state.collection(collection));
@@ -285,7 +288,8 @@ impl Conflicts {
 }
 
 impl<'a> Documents<'a> {
-    /// The state counts the siblings within each cell. It does not see those between two names of a renamed field.
+    /// True if the document has cells under another name of a renamed field. The state counts the siblings within each
+    /// cell, so it does not see those between the two names.
     pub(super) fn has_strays(&self, name: &str) -> bool {
         let has = |document: &Document| self.schemas.of(collection_of(name)).0.strays(document).next().is_some();
         !self.schemas.with_renames().is_empty()
@@ -370,7 +374,8 @@ impl<'a> Documents<'a> {
     }
 }
 
-/// A part of the preview of a policy.
+/// One batch of results from a dry run of new conflict policies: the conflicts that they would resolve differently,
+/// within a range of documents.
 #[derive(Debug, Default)]
 pub struct PreviewSlice {
     /// Each pair holds a conflict before and after the change.
@@ -405,7 +410,8 @@ pub(super) fn emit_difference(difference: &Difference, out: &mut Outbox) {
     }
 }
 
-/// The remaining budget for one portion: a number of documents, and a cost in steps.
+/// The remaining budget for checking documents for conflicts in one step of the replica: a number of documents, and a
+/// cost in evaluation steps. It keeps a large backlog from blocking other inputs.
 struct Portion {
     documents: usize,
     steps: u64,

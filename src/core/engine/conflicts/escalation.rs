@@ -1,10 +1,10 @@
-//! Escalates conflicts that wait for too long.
+//! Escalates the conflicts that have waited for a decision longer than their policy allows.
 //!
 //! An escalation is recorded in a replicated document, `conflicts/<id>`. So all nodes show the same escalations, and a
 //! read does not depend on the time. Among the nodes that reach each other, only one writes the document.
 //!
-//! A timeout writes nothing but this note. So it cannot compete with a decision on the other side of a partition: that
-//! decision replaces the siblings.
+//! If the policy ends the wait with a timeout, the escalation writes nothing but this document, the conflict's *note*.
+//! So it cannot compete with a decision on the other side of a partition: that decision replaces the siblings.
 
 use serde_json::{Value as Json, json};
 

@@ -40,16 +40,17 @@ pub struct Conflicts {
     /// Documents that will be checked later, in portions. Documents wait here if many of them changed at once, or if a
     /// schema or policy changed.
     pub(super) waiting: BTreeSet<Arc<str>>,
-    /// Further documents will wait when these scans have listed them.
+    /// The running scans for documents that a new schema or policy affects. They add these documents to `waiting`.
     pub(super) scans: Scans,
     /// Collections that are affected by changed documents. Their rules across documents must be checked again.
     pub(super) due: BTreeSet<Box<str>>,
     /// The time of the next check of rules across documents.
     pub(super) look_at_ms: u64,
-    /// The check after a change of a schema does not wait longer than usual, however costly the old rules were.
+    /// True if a schema or a policy has changed since the last check of rules across documents began. The next check
+    /// then waits no longer than usual, however costly the old rules were.
     pub(super) has_new_schema: bool,
     pub(super) copying: Option<Copying>,
-    /// The numbers of these checks so far. At most one is running.
+    /// How many checks of rules across documents have begun and ended. At most one is running.
     pub(super) checks_begun: u64,
     pub(super) checks_ended: u64,
     /// The conflicts that a policy will escalate when they have waited for long enough.
@@ -65,7 +66,8 @@ pub struct Conflicts {
     pub(super) findings: VecDeque<Finding>,
 }
 
-/// A check marks documents as checked, and emits events. It changes no cell.
+/// What the replica lends to conflict detection for one call. Detection marks documents as checked, and emits events,
+/// but it changes no data.
 pub(in crate::engine) struct Context<'a> {
     pub now: Now,
     pub config: &'a Config,
@@ -74,7 +76,8 @@ pub(in crate::engine) struct Context<'a> {
     pub out: &'a mut Outbox,
 }
 
-/// A result of a check, for the audit and for the reports of partitions.
+/// A result of conflict detection, which the replica passes on to the audit and to the reports about network
+/// partitions.
 #[derive(Debug)]
 pub(in crate::engine) enum Finding {
     /// The conflicts within one document have changed.
@@ -87,7 +90,8 @@ pub(in crate::engine) enum Finding {
     Merged(FieldKind),
 }
 
-/// The work that is left until the list is up to date.
+/// How far conflict detection has caught up with the changes of the documents. A caller that needs an up-to-date list
+/// of conflicts takes one value, and waits until a later one [covers](Progress::covers) it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// See [`Conflicts::is_behind`].
@@ -105,7 +109,8 @@ impl Progress {
     }
 }
 
-/// The contested registers of one document, and its conflicts.
+/// The cached result of checking one document for conflicts: how each of its contested registers was resolved, and
+/// which conflicts it has.
 #[derive(Debug, Default)]
 pub(super) struct Detection {
     pub settlements: Vec<Settlement>,
@@ -122,7 +127,8 @@ impl Detection {
     }
 }
 
-/// The changes of the list.
+/// How one check has changed the list of conflicts: the conflicts that it found, whether new or known, and those that
+/// have ended.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Difference {
     /// The current conflicts. Each is paired with its previous version, if there is one.

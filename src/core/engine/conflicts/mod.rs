@@ -4,11 +4,11 @@
 //! | file | purpose |
 //! |---|---|
 //! | `list` | the list of conflicts: by id, by document, by collection |
-//! | `noted` | reads the feed of changes |
+//! | `noted` | collects the changed documents that the next check must look at |
 //! | `detection` | finds the conflicts of documents after a change |
 //! | `scans` | lists the documents that a new schema or policy affects |
 //! | `violations` | counts the documents that break a rule, and lists only the first ones |
-//! | `pace` | limits the time that expressions get |
+//! | `pace` | limits the time that the expressions of rules and policies get |
 //! | `across` | checks rules over whole collections, from time to time |
 //! | `reading` | [`Documents`]: reads documents and resolves their conflicts |
 //! | [`escalation`] | acts on conflicts that wait for too long |

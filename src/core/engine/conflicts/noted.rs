@@ -1,4 +1,5 @@
-//! Reads the feed of changes, and keeps what the next check of conflicts must look at.
+//! Keeps the dirty set of conflict detection: reads the state's change feed, and collects the documents and the
+//! concurrent values that the next check for conflicts must look at.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,7 +7,8 @@ use std::sync::Arc;
 use super::Conflicts;
 use crate::engine::state::{NewSibling, State};
 
-/// The work that the changes since the last check have left.
+/// The dirty set of conflict detection: the documents that have changed since their last check for conflicts, and the
+/// new concurrent values that the ledger has yet to record.
 #[derive(Debug, Default)]
 pub(super) struct Noted {
     position: u64,

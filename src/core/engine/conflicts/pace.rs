@@ -1,4 +1,5 @@
-//! Limits the share of the replica's time that the expressions for one collection get.
+//! A rate limit for conflict detection. It limits the share of the replica's time that goes into evaluating the
+//! expressions in the rules and policies of one collection.
 //!
 //! The rules and policies may take 50 ms for each document. Without this limit, twenty writes a second would then stop
 //! every node. A collection that has used up its share pauses, and its documents wait for their check.
@@ -13,12 +14,15 @@ const TIME_PER_WORK: u64 = 8;
 /// A collection may be this far ahead of its share, in µs. This is enough for about 5,000 ordinary documents at once.
 const AHEAD_US_MAX: u64 = 400_000;
 
-/// The replica times a check whose steps promise this duration, in µs. On a host that is eight times slower than the
-/// steps assume, such checks would otherwise follow each other without a pause, and locks would time out.
+/// The replica measures the real duration of a check whose steps predict at least this duration, in µs. On a host that
+/// is eight times slower than the steps assume, such checks would otherwise follow each other without a pause, and
+/// locks would time out.
 const TIMED_US_MIN: u64 = 5_000;
 /// A check counts for at most this many times its steps, because the whole process may have been frozen during it.
 const SLOWDOWN_MAX: u64 = 32;
 
+/// Tracks how much time the expressions of each collection have used, and when a collection that has exceeded its share
+/// may be checked again.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     /// The time up to which each collection has used its share, in µs.
@@ -26,7 +30,8 @@ pub(super) struct Pace {
     timed: Option<TimedCheck>,
 }
 
-/// A long check. The core reads no clock, so it learns the end of the check from the time of the next input.
+/// An expensive check for conflicts whose real duration is being measured, so that its collection can be charged for
+/// it. The core reads no clock, so it learns the end of the check from the time of the next input.
 #[derive(Debug)]
 struct TimedCheck {
     collection: Box<str>,

@@ -17,7 +17,8 @@ use crate::engine::schemas::Schemas;
 use crate::engine::state::State;
 use crate::engine::{Config, Mutant};
 
-/// Reads documents as clients see them.
+/// A read-only handle that returns documents as clients see them, with their fields merged and their conflicts
+/// resolved.
 #[derive(Clone, Copy, Debug)]
 pub struct Documents<'a> {
     pub(in crate::engine) config: &'a Config,

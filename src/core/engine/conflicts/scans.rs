@@ -1,4 +1,5 @@
-//! Lists the documents that a change of a schema or policy affects. There can be millions, so it works in slices.
+//! Finds the documents that must be checked for conflicts again after a change of a schema or policy. There can be
+//! millions, so a scan queues only a few of them in each step of the replica.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,18 +11,19 @@ use crate::engine::work::{Budget, count_visits};
 /// To queue a document takes as long as to visit this many documents.
 const NAME_COST: usize = 4;
 
-/// The documents that a scan lists.
+/// Says which documents a scan queues for a new check of their conflicts, after a schema or policy has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Affected {
-    /// Their last check has found siblings or conflicts.
+    /// The documents whose last check has found siblings or conflicts.
     Checked,
-    /// They have siblings, which may not have counted as a conflict so far.
+    /// The documents with siblings, which may not have counted as a conflict so far.
     Contested,
     WithLeftovers,
     All,
 }
 
-/// The running scans. Each is named by its documents and their prefix, and has the last name that it has listed.
+/// The running scans for documents whose conflicts must be checked again. The key of a scan is the kind of documents
+/// that it looks for, with the prefix of their names. The value is its cursor: the last name that it has listed.
 #[derive(Debug, Default)]
 pub(super) struct Scans(BTreeMap<(Affected, String), Arc<str>>);
 

@@ -1,8 +1,10 @@
-//! Records concurrent values in the ledger.
+//! Records *siblings*, the concurrent values of one field, in the ledger. The ledger is this node's log of such values,
+//! so that an overruled value is not lost without a trace.
 //!
-//! The siblings of a document enter the ledger when the document is checked. So a heal fills the ledger in portions,
-//! and each entry names the winner that the resolver has chosen. A crash in between loses no value, because a start
-//! finds all siblings in the state again. A sibling that leaves the state is recorded at once, for the same commit.
+//! The siblings of a document enter the ledger when the document is checked. So the end of a partition fills the ledger
+//! in portions, and each entry names the winner that the resolver has chosen. A crash in between loses no value,
+//! because a start finds all siblings in the state again. A sibling that leaves the state is recorded at once, for the
+//! same commit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,10 +27,11 @@ use crate::history::ledger::Entry;
 /// The rule in the ledger for an edit that lost against a removal.
 const REMOVED: &str = "removed";
 
-/// The siblings of one document that wait for its check.
+/// The concurrent values of one document that are not in the ledger of overruled values yet. They wait until the
+/// document is checked for conflicts, because only that check tells which value has won.
 #[derive(Debug)]
 pub(super) struct Unrecorded {
-    /// The last version that had all of them. It shares its pages with the state.
+    /// The last version of the document that had all these siblings. It shares its pages with the state.
     document: Document,
     siblings: Vec<NewSibling>,
 }

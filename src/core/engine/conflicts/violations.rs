@@ -18,7 +18,8 @@ use crate::engine::schemas::Schemas;
 /// a wrong rule cannot hide what the others find.
 pub const LISTED_PER_RULE_MAX: usize = 1_024;
 
-/// The broken rules for single documents, by collection.
+/// Tracks which documents break which rules of their schema, for each collection. It covers only the rules that apply
+/// to a single document.
 #[derive(Debug, Default)]
 pub(super) struct Violations {
     tables: BTreeMap<Box<str>, Table>,
@@ -26,6 +27,7 @@ pub(super) struct Violations {
     changed: BTreeSet<Box<str>>,
 }
 
+/// The broken rules of one collection, by document and by rule.
 #[derive(Debug)]
 struct Table {
     detector: Arc<ConflictDetector>,
@@ -34,14 +36,16 @@ struct Table {
     by_rule: Vec<Breakers>,
 }
 
-/// The documents that break one rule.
+/// The documents that break one rule of a schema: the names of the first ones, which are listed as conflicts, and the
+/// number of the others.
 #[derive(Clone, Debug, Default)]
 struct Breakers {
     listed: BTreeSet<Arc<str>>,
     unlisted: usize,
 }
 
-/// How the check of one document changes the list for other documents.
+/// The other documents that leave or enter the list of conflicts when one document starts or stops breaking a rule.
+/// This happens because each rule has a limited number of places in the list.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
     /// These documents still break the named rule, but have lost their place.

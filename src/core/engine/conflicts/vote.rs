@@ -37,7 +37,8 @@ const EARLY_MAX: usize = 2 * VOTES_MAX;
 /// The timeout of a vote, in µs. A vote that has not ended its conflict by then is repeated.
 const PATIENCE_US: u64 = 2_000_000;
 
-/// The votes that this node leads, and the requests for its nominations.
+/// The votes on conflicts at this node: the votes that it runs as the leader, and the requests of other leaders to
+/// nominate a value for a conflict that has not arrived here yet.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Votes {
     running: BTreeMap<String, Vote>,
@@ -49,6 +50,7 @@ pub(in crate::engine) struct Votes {
     early: BTreeMap<String, (NodeId, u64)>,
 }
 
+/// A running vote on one conflict, with the value that each voter has nominated so far.
 #[derive(Debug)]
 struct Vote {
     begun_us: u64,

@@ -1,4 +1,6 @@
-//! Answers questions as a voter. Later, checks that the accepted values were written into their documents.
+//! This node's role as a voter (a Paxos acceptor): it answers the questions of proposers, once the answers are on its
+//! disk. It also schedules a later check that the values it has accepted were written into their documents, because the
+//! proposer may die before it writes them.
 
 use std::sync::Arc;
 
@@ -18,7 +20,8 @@ const LOOK_US: u64 = 2_000_000;
 /// The maximum number of documents that wait for this check. Further documents are not checked. If they lack decided
 /// fields, the next quorum read publishes these fields.
 const PUBLISH_CHECKS_MAX: usize = 4_096;
-/// The renewal of a lease waits for this part of the lease, so that many renewals share one commit.
+/// The commit of a lease's renewal may wait for the length of the lease divided by this number, so that many renewals
+/// share one commit.
 const RENEWAL_WAIT_PART: u64 = 100;
 const RENEWAL_WAIT_US_MAX: u64 = 200_000;
 

@@ -1,4 +1,5 @@
-//! How this node sends its requests to the voters, and retries them.
+//! This node's role as a proposer: it sends its requests to the voters, and retries them with backoff if they lose to
+//! another proposer or time out. Each register has one running request at a time, and further requests queue behind it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -42,6 +43,7 @@ const URGENT_ROUNDS: u64 = 1 << AHEAD_MAX;
 /// The length of that pause, in µs. It covers a round trip to any place on earth.
 const PAUSE_US: u64 = 500_000;
 
+/// One of this node's requests to the voters, which waits for its register or is running.
 #[derive(Debug)]
 pub(super) struct Queued {
     pub id: QuorumRequestId,
@@ -56,7 +58,8 @@ pub(super) struct Queued {
     pub gave_way: (u64, u64),
 }
 
-/// A register with a running request.
+/// The request that this node is now proposing for one register, with its current attempt and the requests that queue
+/// behind it.
 #[derive(Debug)]
 pub(super) struct Running {
     pub at: Queued,
@@ -278,7 +281,8 @@ impl Consensus {
         }
     }
 
-    /// The request goes on, because the other voters may have room, and this one may free registers soon.
+    /// Notes that a voter had no room for the register. The request goes on, because the other voters may have room,
+    /// and this one may free registers soon.
     pub(super) fn on_full(&mut self, register: &str) {
         if let Some(running) = self.running.get_mut(register) {
             running.at.met_full_voter = true;

@@ -1,4 +1,8 @@
-//! The *freed clock* covers the documents and the handovers of all registers that the voters have freed.
+//! Keeps a node from rebuilding a consensus register from an outdated document.
+//!
+//! The voters garbage-collect (*free*) unused registers, and the next proposer rebuilds a register from the decided
+//! fields in its document. The *freed clock* is a version vector that covers the writes to the documents of all freed
+//! registers, and the writes that the holders of their locks have handed over.
 //!
 //! The voters do not wait for a member that is away. So a member can return with old documents, after the voters have
 //! forgotten the later decisions. A proposer therefore rebuilds a register from its document only if its own clock
@@ -17,7 +21,9 @@ use crate::engine::members::peer::Link;
 use crate::engine::paxos::request::GUARD;
 use crate::engine::paxos::{Fields, Freed};
 
-/// A page of the clock on the disk: `since` (only in the first page), and the slot and the seq of each entry.
+/// One page of the freed clock, as it is stored on the disk: [`Freed::since`] (only in the first page), and the slot
+/// and the seq of each entry. The freed clock is the version vector that a node must have reached before it rebuilds a
+/// garbage-collected register.
 pub(super) type Row = (u64, Vec<(u32, u64)>);
 
 /// The number of slots in a page. A change writes only its own page, which has about 2 KB.

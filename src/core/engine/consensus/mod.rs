@@ -9,7 +9,7 @@
 //! | `survey` | reads all registers from a majority, for a checkpoint |
 //! | [`sweep`], `freed` | frees unused registers; tells whether a document is new enough to rebuild its register |
 //! | `storage`, `rollback` | the rows on the disk; detects that a voter's disk was rolled back |
-//! | `publish`, [`owners`] | writes decided fields into their document; keeps them out of its successor |
+//! | `publish`, [`owners`] | copies decided fields into their document, but not into a later one of that name |
 //!
 //! [`Consensus`] does no I/O and never waits: it returns actions.
 

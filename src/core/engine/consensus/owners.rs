@@ -1,8 +1,9 @@
 //! Keeps the decided fields of a deleted document out of the next document with its name.
 //!
-//! A deletion needs no quorum, so the register outlives it. The register therefore names its *owners*, the
-//! [creations](crate::crdt::creation) for which it has decided. A node that has seen all of them, and shows a document
-//! with none of them, knows that the fields are those of a predecessor. It hides them, and clears them before its first
+//! Decided fields live in a consensus register with the document's name. A deletion needs no quorum, so the register
+//! outlives the document. The register therefore names its *owners*, the [creations](crate::crdt::creation) for which
+//! it has decided. A node that has seen all of them, and shows a document with none of them, knows that the fields are
+//! those of a *predecessor*: a deleted document with the same name. It hides them, and clears them before its first
 //! decision. Any other node adds its own creations, because concurrent creations merge.
 //!
 //! The owners are a decided field with a name that no client can use, and a kind of value that no reader knows. So a

@@ -1,4 +1,5 @@
-//! Writes decided fields into their document as ordinary entries, so that every node can read them.
+//! Writes the fields that the voters have decided into their document, as ordinary replicated entries, so that every
+//! node can read them without asking a quorum.
 //!
 //! The node that asked for a decision writes it into the document. But that node may die first. So each voter checks
 //! later that the accepted value is in the document. If the value is missing, the voter asks a quorum for the decided

@@ -1,11 +1,12 @@
 //! Chooses the members that vote. `transfer` carries out each change.
 //!
 //! - A member that abstains does not vote, unless it is the last voter.
-//! - No member becomes a voter if the gate is open for a level that it lacks.
-//! - Members that all can dial come first. A member behind NAT votes only while fewer than three others do.
+//! - No member becomes a voter if its version lacks the feature level that the cluster uses (see the *gate*).
+//! - Members that every node can dial come first. A member behind NAT votes only while fewer than three others do.
 //! - Among equals, a member from the region with the fewest voters comes first.
 //!
-//! A running voter gives way only to a strictly better member. So the changes end, also with several leaders.
+//! A running voter gives way only to a strictly better member. So the set settles, even if several nodes propose
+//! changes at once.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +45,8 @@ impl Consensus {
     }
 }
 
-/// The choice of the set that follows `voters`.
+/// Chooses the set of voters that should replace the current set, `voters`, from the members and their liveness as this
+/// node sees them.
 pub(super) struct Selection<'a> {
     pub consensus: &'a Consensus,
     pub voters: &'a Voters,

@@ -28,7 +28,8 @@ use crate::engine::paxos::{
 use crate::engine::state::State;
 use crate::engine::timing::Timing;
 
-/// The time, and the other nodes as the replica sees them now.
+/// What the replica lends to the consensus for one call, all of it read-only: the time, the configuration, the
+/// documents, and the other nodes as the replica sees them now.
 pub(in crate::engine) struct Context<'a> {
     pub now: Now,
     pub config: &'a Config,
@@ -76,7 +77,7 @@ pub(in crate::engine) enum Action {
     Resigned(Incident),
 }
 
-/// Counters of requests and attempts since this process started.
+/// Counts how this node's requests to the voters, and their attempts, have ended since the process started.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BallotStatistics {
     /// The requests that a majority answered.
@@ -87,7 +88,8 @@ pub struct BallotStatistics {
     pub unknown: u64,
     /// The requests that failed because of a limit, or of missing or unreadable data.
     pub refused: u64,
-    /// Attempts that lost to another proposer.
+    /// The attempts that failed and were scheduled again, because they lost to another proposer, timed out, or used
+    /// outdated voters or documents.
     pub lost: u64,
 }
 

@@ -1,4 +1,5 @@
-//! The state of the consensus on the disk.
+//! Stores a voter's durable state, and loads it at a start: the promises and accepted values of its registers, the set
+//! of voters, and what it knows of freed registers and of the disks of other voters.
 //!
 //! One row holds a checksum over all others. If the checksum is wrong at a start, rows are missing or outdated. The
 //! voter may have forgotten a promise, so it starts again as a new voter with another [`StoreId`].
@@ -33,6 +34,8 @@ const FREED: &[u8] = b"freed/";
 const EVIDENCE: &[u8] = b"heard/";
 const REGISTER: u8 = b'/';
 
+/// The changed rows of the consensus that wait for the next commit, with the id of their store and a checksum over all
+/// its rows.
 #[derive(Debug)]
 pub(super) struct Storage {
     pub id: StoreId,
@@ -45,8 +48,9 @@ pub(super) struct Storage {
     pub votes: VoteCount,
 }
 
-/// Counts the commits in which this voter changed a register. The number never falls. Its row is the evidence about
-/// this node itself.
+/// Counts the commits in which this voter changed a register. The number never falls, so a disk with a lower number
+/// than the voter once reported must have been rolled back. It is stored as the [`DurabilityEvidence`] about this node
+/// itself.
 #[derive(Debug, Default)]
 pub(super) struct VoteCount {
     pub at_start: u64,

@@ -1,4 +1,5 @@
-//! Reads all registers from a majority of the voters, for a checkpoint.
+//! Reads all consensus registers from a majority of the voters, so that a checkpoint can save the locks and the decided
+//! fields. Such a read is called a *survey*.
 //!
 //! A survey uses no ballot, so it disturbs no proposer. For each register it keeps the value with the highest ballot.
 //! That value includes every decision made before the survey began. It may also include a request that is undecided.
@@ -28,6 +29,7 @@ const SILENCE_US: u64 = 2_000_000;
 /// An answer ends after the register that brings it to this size.
 const PAGE_BYTES: usize = 128 << 10;
 
+/// A running read of all registers from a majority of the voters, with the newest values received so far.
 #[derive(Debug)]
 pub(super) struct Survey {
     voters: Voters,
@@ -43,7 +45,8 @@ impl Survey {
     }
 }
 
-/// The accepted values for one answer.
+/// One page of a voter's registers with their accepted values. A voter answers a survey, which reads all registers,
+/// with one page at a time.
 struct Page<'a> {
     registers: Vec<(&'a str, &'a Accepted)>,
     /// The next page begins after this name. `None` if no registers are left.

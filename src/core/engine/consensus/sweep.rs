@@ -1,4 +1,4 @@
-//! Frees unused registers.
+//! Garbage collection for consensus: the voters *free* (remove) the registers that nobody uses any more.
 //!
 //! A register holds the lock and the decided fields of one document. Each voter has its own copy of the register. A
 //! register is *idle* if all of these are true:
@@ -7,7 +7,7 @@
 //! - The document contains the decided fields, or is deleted. All voters have this on their disks, and so do all
 //!   members that are not [away](crate::engine::members::overview).
 //! - The same nodes have what the holders of the lock have written, unless that is lost.
-//! - The next holder needs no warning of writes that an absent member may still bring.
+//! - The lock's next holder need not be warned that an absent member may still bring writes of an earlier holder.
 //! - No ballot of the current epoch used the register.
 //!
 //! A voter with many registers frees the idle ones in three steps:
@@ -62,8 +62,9 @@ const EPOCH_US_MAX: u64 = 28 * 3_600_000_000;
 /// The longest pause between two passes if a voter has more than `registers_max / 2` registers, in µs.
 const CROWDED_PAUSE_US_MAX: u64 = 2 * PASS_US;
 
-/// A lock keeps its warning for an absent member until a voter has this many times `Limits::registers`. By default,
-/// that takes 8 MB. Some member is always absent in a large fleet, and the locks of dead holders must not pile up.
+/// While a member is absent, a lock whose holders may have written on that member is kept, so that its next holder can
+/// be warned. This ends when a voter has this many times `Limits::registers`, which takes 8 MB by default. Some member
+/// is always absent in a large fleet, and the locks of dead holders must not pile up.
 const WARNINGS_FACTOR: usize = 16;
 
 /// The maximum size of a document to check, in bytes. Checking a larger document would take too long, so its register
@@ -72,6 +73,7 @@ const CHECKED_BYTES: usize = 64 << 10;
 /// The maximum number of registers to repair for one `Idle` message.
 const REPAIRED_AT_ONCE: usize = 16;
 
+/// This voter's progress in garbage-collecting unused registers during the current epoch.
 #[derive(Debug, Default)]
 pub struct Sweep {
     /// The time when this process learned of the current epoch, in µs.
@@ -92,7 +94,9 @@ pub struct Sweep {
     earlier: Option<Earlier>,
 }
 
-/// The ops from before this epoch. If they do not contain the document of a register, the document was deleted.
+/// The ops that the members had when the current epoch of the voters began. They tell a deleted document from one that
+/// has not arrived yet: if a voter has all these ops and still lacks the document of a register, the document was
+/// deleted, and the register can be freed.
 #[derive(Debug)]
 struct Earlier {
     clock: Clock,
@@ -100,7 +104,8 @@ struct Earlier {
     away: BTreeSet<NodeId>,
 }
 
-/// A pass over the registers of this voter.
+/// A running scan of this voter's registers for unused ones. It holds the batch that the voters are now being asked
+/// about, and the registers that each voter has agreed to free.
 #[derive(Debug, Default)]
 struct Pass {
     /// The last register that was checked.
@@ -150,8 +155,8 @@ impl Consensus {
         if !voters.set.iter().all(|voter| self.electorate().reaches(cx.peers, voter)) {
             return;
         }
-        // Registers that were used in this epoch cannot be freed. If there are many of them, begin a new epoch.
-        // A few get one after a long time, or the registers of the last burst would stay for ever.
+        // Registers that were used in this epoch cannot be freed. If there are many of them, begin a new epoch. If
+        // there are only a few, begin it after a long time, or the registers of the last burst would stay for ever.
         let age_us = cx.now.mono_us.saturating_sub(self.sweep.epoch_us);
         let is_old = self.is_crowded(cx) && age_us >= PAUSE_US_MAX || self.sweep.used > 0 && age_us >= EPOCH_US_MAX;
         let is_filling = self.is_crowded(cx) && self.sweep.used > len / 4;
@@ -266,7 +271,8 @@ impl Consensus {
         clock
     }
 
-    /// Before a member reports a version of the voters, it writes this version and all its earlier ops to its disk.
+    /// The ops from before the epoch, or `None` until all members that are not away have reported `version`. Before a
+    /// member reports a version of the voters, it writes this version and all its earlier ops to its disk.
     fn earlier(&self, version: u64, cx: &Context<'_>) -> Option<Earlier> {
         let mut clock = cx.state.clock().clone();
         for node in cx.members.present().filter(|node| *node != self.id.node && !cx.overview.away.contains(node)) {

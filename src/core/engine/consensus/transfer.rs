@@ -1,4 +1,5 @@
-//! Changes the set of voters. Before the change is complete, both sets accept the value of every register.
+//! Changes the set of voters, by joint consensus. The old voters list their registers, and each register is proposed
+//! again without a change. So both the old and the new set have accepted its value before the change is complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,9 +36,10 @@ pub struct Transfer {
     change: Option<QuorumRequestId>,
 }
 
+/// How far one old voter has come in sending the names of its registers, during a change of voters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Listing {
-    /// A pending request: the last name that was received, and the time of the request, in µs.
+    /// A page of names was requested. Holds the last name that was received, and the time of the request, in µs.
     PreparedRequest(Option<String>, u64),
     Whole,
 }

@@ -1,4 +1,5 @@
-//! Loads the [rows](crate::engine::rows::keys) of a store at a start.
+//! Rebuilds the state in memory from the key-value [rows](crate::engine::rows::keys) of the store when a node starts,
+//! and checks that no row is missing or changed. The replay of the write-ahead log follows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::engine::state::State;
 use crate::engine::write::inheritance::StoppedReplicas;
 use crate::history::ledger::{self, Ledger};
 
-/// The store does not contain what this node wrote. Nothing was changed.
+/// The reason why a store or its log cannot be loaded: it does not contain what this node wrote. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
     /// A row of the store cannot be decoded.
@@ -54,7 +55,8 @@ impl LoadError {
     }
 }
 
-/// Reads the rows of a store: first `meta`, then the other trees. Continue with [`Loader::replay`].
+/// Rebuilds the state from the rows of a store when a node starts. Pass it the rows of the tree `meta` first, and then
+/// those of the other trees. Continue with [`Loader::replay`].
 #[derive(Debug, Default)]
 pub struct Loader {
     loaded: Loaded,
@@ -64,8 +66,8 @@ pub struct Loader {
     pages: PageReader,
 }
 
-/// Turns the rows of `cells` into documents. It needs no other rows, so it can run on another thread than the
-/// [`Loader`].
+/// Assembles documents from their stored pages, which are the rows of the tree `cells`. It needs no other rows, so it
+/// can run on another thread than the [`Loader`].
 #[derive(Debug, Default)]
 pub struct PageReader {
     /// The document being read. Rows are in order, so there is one document at a time.
@@ -76,11 +78,11 @@ pub struct PageReader {
     documents: Vec<(Arc<str>, Document)>,
 }
 
-/// Complete documents, in the order of their names.
+/// The documents that a [`PageReader`] has assembled, in the order of their names, on their way to the [`Loader`].
 #[derive(Debug)]
 pub struct ReadDocuments(Vec<(Arc<str>, Document)>);
 
-/// The contents of a store.
+/// Everything that a node has read from its store and its write-ahead log at a start. The new replica is built from it.
 #[derive(Debug, Default)]
 pub struct Loaded {
     pub state: State,

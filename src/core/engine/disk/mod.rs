@@ -1,4 +1,5 @@
-//! Decides when the replica writes its [`rows`](super::rows), and reads them at a start.
+//! Decides when the replica writes its data to the disk, and loads the data when the node starts. [`rows`](super::rows)
+//! defines the formats.
 //!
 //! A *commit* appends one record to the write-ahead log, and costs one sync. A *flush* writes the changes of many
 //! commits to the store. A start loads the store, and replays the records after the last flush.

@@ -27,7 +27,8 @@ use crate::engine::{Config, Event, Limits, Mutant, Now, Output, Ticket};
 /// The maximum number of flushed log files to keep. With one flush per minute, they cover almost three days.
 const KEPT_FILES_MAX: usize = 4_096;
 
-/// The writes to the log and to the store.
+/// The part of the replica that schedules commits to the write-ahead log and flushes to the store. It tracks the writes
+/// in flight, repeats those that fail, and knows which ops are durable.
 #[derive(Debug)]
 pub struct Persistence {
     /// The clock of the state on this disk.
@@ -63,6 +64,7 @@ struct LogFile {
     own_seq: u64,
 }
 
+/// A write that was handed to the disk, and that the disk has not confirmed yet.
 #[derive(Debug)]
 struct Running {
     ticket: Ticket,
@@ -85,27 +87,30 @@ pub(in crate::engine) struct Context<'a> {
     pub out: &'a mut Outbox,
 }
 
-/// The data of other parts that a flush needs. Few commits have a flush, so it is computed on demand.
+/// What a flush needs to know from other parts of the replica: the stable clock, which decides which log files can be
+/// deleted, and the id under which this node votes. Few commits have a flush, so the clock is computed on demand.
 pub(in crate::engine) struct FlushInfo<'a> {
     /// Returns the stable clock, given the durable clock and the state.
     pub stable: &'a dyn Fn(&Clock, &State) -> Clock,
     pub acceptor: StoreId,
 }
 
-/// The work of other parts that waits for a commit. It is returned when the commit is durable.
+/// What other parts of the replica have put off until a commit is durable, such as the answers of this node as a voter.
+/// They hand it in with the commit, and get it back when the disk has confirmed the commit.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Waiting {
-    /// The commit has the id of the cluster.
+    /// True if the commit stores the id of the cluster.
     pub cluster: bool,
-    /// The newest audit record.
+    /// The index of the newest audit record in the commit.
     pub audit: Option<u64>,
     /// This node's answers as a voter.
     pub answers: Vec<Due>,
-    /// The number of its commits with votes.
+    /// The number of commits so far in which this node, as a voter, has changed a register.
     pub votes: u64,
 }
 
-/// The consequences of a commit. They take effect when it is durable.
+/// A commit that is on its way to the disk, with what happens once it is durable: `clock` becomes the durable clock,
+/// the waiting work is released, and the flush, if any, starts.
 #[derive(Debug)]
 struct Commit {
     clock: Clock,
@@ -148,7 +153,8 @@ impl Persistence {
         }
     }
 
-    /// True if there are changes and the disk is ready for them. `has_answers`: answers of this voter wait.
+    /// True if there are changes and the disk is ready for them. `has_answers` is true if answers of this voter wait
+    /// for the commit.
     pub(in crate::engine) fn is_commit_due(&self, has_answers: bool, cx: &mut Context<'_>) -> bool {
         let is_touched = cx.out.commit.is_due(cx.now);
         if self.is_paused || self.running.iter().any(|running| running.commit.is_some()) {
@@ -195,7 +201,7 @@ impl Persistence {
         self.header.filter(|header| header.cluster == cx.cluster && cx.state.journal().is_recording())
     }
 
-    /// `rows`: the changed rows that are not part of the state.
+    /// Starts a commit of all changes so far. `rows` are the changed rows that are not part of the state.
     pub(in crate::engine) fn start_commit(
         &mut self,
         mut rows: WriteBatch,

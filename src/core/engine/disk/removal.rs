@@ -1,11 +1,13 @@
-//! Deletes tombstones once the members have them.
+//! Decides when tombstones can be garbage-collected, and deletes them. A tombstone normally stays until it is on the
+//! disks of all members, except those that have been away for long. The *collection floor* is the version vector up to
+//! which tombstones may have been deleted.
 
 use crate::clock::Clock;
 use crate::engine::context::DataContext;
 use crate::engine::state::State;
 
-/// The floor travels as a difference from the clock. So it also rises without tombstones, once it lacks this many
-/// replicas. Their rows take about 50 KB on a new link.
+/// Peers get the floor as its difference from the clock, which must stay small. So the floor rises even without
+/// tombstones, once it lacks this many replicas. Their rows take about 50 KB on a new link.
 const FLOOR_LAG_REPLICAS: usize = 1_024;
 
 /// To drop the tombstones of a document takes as long as to visit this many documents.
@@ -16,7 +18,8 @@ const ROOM_PER_BYTE: usize = 4;
 /// Below one tombstone in this many entries, an early clean-up frees too little to be worth a comparison of the states.
 const ENTRIES_PER_TOMBSTONE: usize = 32;
 
-/// Raises the floor in slices, because a clean-up can affect a million documents.
+/// The garbage collector for tombstones. It raises the collection floor, the version vector up to which tombstones are
+/// dropped. It works a little in each step, because a clean-up can affect a million documents.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Collector {
     /// The floor at the end of the running clean-up.
@@ -74,8 +77,8 @@ fn next_floor(durable: &Clock, room_bytes: usize, cx: &mut DataContext<'_>) -> O
     Some(floor.clone())
 }
 
-/// True if the tombstones take memory that new documents need. That of a small value is almost as large as the value, so
-/// a deletion alone frees little.
+/// True if the tombstones take memory that new documents need. The tombstone of a small value is almost as large as the
+/// value, so a deletion alone frees little.
 fn crowd_out_data(state: &State, room_bytes: usize) -> bool {
     let (entries, tombstones) = (state.counts().entries.max(1), state.counts().tombstones);
     tombstones * ENTRIES_PER_TOMBSTONE >= entries && state.bytes() / entries * tombstones > room_bytes / ROOM_PER_BYTE

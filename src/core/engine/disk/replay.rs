@@ -1,4 +1,4 @@
-//! Applies the log to the contents of a store.
+//! Crash recovery: applies the write-ahead log to the state that a start has loaded from the store.
 //!
 //! Three checks make sure that each record is applied exactly once. The first file must have the header that the store
 //! saved with its last flush. Each batch must follow directly on the clock. At the end, the state must have the
@@ -15,10 +15,12 @@ use crate::engine::rows::keys::RESTORED;
 use crate::engine::rows::log::{Contents, Header, RecordCipher};
 use crate::engine::rows::persist::{StoreWrite, Tree};
 
-/// The rows of the trees that are not part of the state.
+/// The stored rows that belong to other parts than the documents and their clock, such as the audit, the ledger and the
+/// voter's promises. They stay undecoded until the log has been replayed, because the log can change them.
 pub(super) type SideRows = BTreeMap<(Tree, Vec<u8>), Vec<u8>>;
 
-/// The log as a start found it.
+/// What a start has learned about the write-ahead log while replaying it: which files exist, where the log continues,
+/// and which replayed changes the store still lacks.
 #[derive(Debug, Default)]
 pub struct LoadedLog {
     /// The header of the next file. `None` if the store has never had a flush.
@@ -45,7 +47,8 @@ impl LoadedLog {
     }
 }
 
-/// Takes the files of the log, oldest first. Call [`Replay::finish`] at the end.
+/// Applies the write-ahead log to a loaded store. Pass it the files of the log, oldest first, and call
+/// [`Replay::finish`] at the end.
 #[derive(Debug)]
 pub struct Replay {
     loaded: Loaded,

@@ -9,7 +9,8 @@ use crate::engine::rows::keys::{CLUSTER, POSITION};
 use crate::engine::rows::log::{Contents, Header, RecordCipher, corrected};
 use crate::engine::rows::persist::{StoreWrite, Tree, WriteBatch};
 
-/// Details about a damaged store. Empty if nothing is known.
+/// Describes a damaged store that the node has replaced with a new one, so that the audit can record what was lost.
+/// Empty if nothing is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
     /// The damage that was found.
@@ -20,7 +21,7 @@ pub struct Loss {
     pub trees: Vec<ReadBack>,
 }
 
-/// Counts the rows that could still be read from one tree.
+/// Counts the rows that could still be read from one tree of a damaged store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadBack {
     /// The name of the tree in the store.
@@ -33,7 +34,8 @@ pub struct ReadBack {
     pub whole: bool,
 }
 
-/// Takes the intact rows of [`Salvage::TREES`], and then the files of the log, oldest first.
+/// Rescues from a damaged store what peers cannot provide: the id of the cluster, the audit, and this node's own
+/// batches of ops. Pass it the intact rows of [`Salvage::TREES`], and then the files of the log, oldest first.
 #[derive(Debug)]
 pub struct Salvage {
     node: NodeId,

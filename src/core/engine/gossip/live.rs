@@ -1,9 +1,9 @@
-//! The live path: applies batches as they arrive (rule R1).
+//! The receiving side of gossip: applies batches of ops as they arrive from peers, in causal order (rule R1).
 //!
 //! A batch is applied as a whole. Before that, the clock must cover the earlier batches of its replica and every dot
-//! that the batch supersedes. Until then the batch is parked, and the missing ops are pulled. If too many batches are
-//! parked already, the new batch is dropped. The clock then shows that its ops are missing, so a later catch-up brings
-//! them.
+//! that the batch supersedes. Until then the batch is *parked* in a buffer, and the missing ops are pulled. If too many
+//! batches are parked already, the new batch is dropped. The clock then shows that its ops are missing, so a later
+//! catch-up brings them.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +19,15 @@ use crate::engine::sync::Synchronizer;
 use crate::engine::sync::asked::check_twin;
 use crate::engine::{Incident, Limits, Mutant, Output};
 
-/// Batches that wait for missing dots, by replica and first seq. Their ops contain the slots of this node.
+/// The buffer for causal delivery: received batches that cannot be applied yet, because this node lacks ops that they
+/// depend on. They are ordered by replica and first seq, and their ops contain the slots of this node.
 #[derive(Debug, Default)]
 pub struct Parked {
     batches: BTreeMap<(Slot, u64), ParkedBatch>,
     bytes: usize,
 }
 
+/// A received batch that waits for the ops that it depends on, with the peer that sent it.
 #[derive(Debug)]
 struct ParkedBatch {
     count: usize,

@@ -1,7 +1,9 @@
-//! Tells whether the silence of a node means that nothing has changed.
+//! Tracks which incarnation of each member (one run of its process) is live, so that readers know whether the status
+//! that it wrote last is still current.
 //!
-//! A node writes the state of a worker or of a check only when it changes. What it wrote last holds while this start of
-//! the node is *at work*: it runs, can be reached, and can write.
+//! A node writes the state of a worker or of a health check only when that state changes. So its silence can mean that
+//! nothing has changed, or that the node has failed. What it wrote last holds only while its incarnation is *at work*:
+//! it runs, can be reached, and can write.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +12,17 @@ use super::{Membership, MembershipView};
 use crate::clock::{NodeId, ReplicaId};
 use crate::engine::{Event, Liveness, Now};
 
-/// For each member, the start that is at work, and the last start that has stopped to be.
+/// For each member, the incarnation that is currently live and able to write (*at work*), and the previous such
+/// incarnation with the time at which it stopped. This tells for how long the status that an incarnation wrote may have
+/// been stale.
 #[derive(Debug, Default)]
 pub(super) struct Shifts(BTreeMap<NodeId, Shift>);
 
+/// The current and the previous live incarnation of one member.
 #[derive(Debug, Default)]
 struct Shift {
     current: Option<ReplicaId>,
-    /// With the time of its end, in ms.
+    /// The last incarnation that has stopped being at work, and the monotonic time at which it stopped, in ms.
     ended: Option<(ReplicaId, u64)>,
 }
 
@@ -28,12 +33,12 @@ impl Shifts {
 }
 
 impl MembershipView<'_> {
-    /// True while this start of a node runs, can be reached, and can write.
+    /// True while this incarnation of a node runs, can be reached, and can write.
     pub fn is_at_work(&self, replica: &ReplicaId) -> bool {
         self.at_work(&replica.node) == Some(*replica)
     }
 
-    /// The time since this start of a node was last at work, in ms. `None` if this process does not know.
+    /// The time since this incarnation of a node was last at work, in ms. `None` if this process does not know.
     pub fn off_work_ms(&self, replica: &ReplicaId, now: Now) -> Option<u64> {
         let shift = self.membership.shifts.0.get(&replica.node);
         if self.is_at_work(replica) || shift.is_some_and(|shift| shift.current == Some(*replica)) {
@@ -70,7 +75,7 @@ impl MembershipView<'_> {
 }
 
 impl Membership {
-    /// Notes which of these members have stopped to be at work.
+    /// Records which incarnation of each of these members is at work now, and when the previous one stopped.
     pub(super) fn update_shifts(&mut self, nodes: &[NodeId], cx: &mut Context<'_>) {
         let mut has_changed = false;
         for node in nodes {
@@ -79,7 +84,7 @@ impl Membership {
             if current == before || !self.members.is_present(node) {
                 continue;
             }
-            // A failure is noticed late.
+            // A failure is noticed late, so it counts from the last time at which the peer was seen.
             let lost = cx.peers.get(node).filter(|peer| peer.liveness == Liveness::Down && view.wants_link(node));
             let end_ms = lost.map_or(cx.now.mono_ms(), |peer| peer.seen_ms(cx.now));
             let shift = self.shifts.0.entry(*node).or_default();

@@ -1,6 +1,7 @@
 //! What each node says about itself in its heartbeats: whether others can dial it, and whether it may vote.
 //!
-//! This is not a part of the member's document. It describes the running process, and is known only after the start.
+//! These attributes are not in the member's replicated document, because they describe the running process, and are
+//! known only after it has started.
 
 use super::membership::Context;
 use super::{Membership, MembershipView};

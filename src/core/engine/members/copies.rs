@@ -55,13 +55,15 @@ impl<'a> MembershipView<'a> {
         disks(others.map(|node| self.may_be_ephemeral(&node)).chain([self.config.expiry.is_ephemeral]))
     }
 
-    /// The description of a new member can arrive after its first report.
+    /// A node without a member document counts as ephemeral, because the document of a new member can arrive after its
+    /// first report.
     fn may_be_ephemeral(&self, node: &NodeId) -> bool {
         self.membership.members.get(node).is_none_or(|member| member.expiry.is_ephemeral)
     }
 }
 
-/// Takes a flag for each node, which is true if the node is ephemeral.
+/// Counts the disks of some nodes, with all ephemeral nodes as one. Takes a flag for each node, which is true if the
+/// node is ephemeral.
 fn disks(nodes: impl Iterator<Item = bool>) -> usize {
     let (permanent, any_ephemeral) =
         nodes.fold((0, false), |(permanent, any), it| (permanent + usize::from(!it), any || it));

@@ -1,8 +1,10 @@
-//! Reduces the document of a member that has left, after [`Limits::departed_ms`](crate::engine::Limits::departed_ms).
+//! Shrinks the document of a member that has left the cluster. After
+//! [`Limits::departed_ms`](crate::engine::Limits::departed_ms), the fields that only a running member needs, such as
+//! its addresses, are removed.
 //!
-//! The document keeps the name, the status, the signed head of the audit, the record of the gate and the decision about
-//! an eviction. It stays, so that a node that returns with an old disk learns that it has left. Only an ephemeral
-//! member is [forgotten](super::forgetting).
+//! The document keeps the name, the status, the signed head of the audit, the recorded level of the feature gate and
+//! the decision about an eviction. The document itself is not deleted, so that a node that returns with an old disk
+//! learns that it has left. Only an ephemeral member loses its document, when it is [forgotten](super::forgetting).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +20,8 @@ const DROPPED: [&str; 9] =
 /// The number of documents in one write.
 const REDUCED_AT_ONCE: usize = 64;
 
-/// The departed members whose documents are still whole, with the time of their last change in ms.
+/// The members that have left, and whose documents have not been shrunk yet. Each has the time of its document's last
+/// change in ms, from which the wait before the shrinking counts.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Departures {
     by_node: BTreeMap<NodeId, u64>,
@@ -42,7 +45,8 @@ impl Departures {
 }
 
 impl<'a> MembershipView<'a> {
-    /// The members whose documents this node must reduce now. It must know whether they have returned.
+    /// The members whose documents this node must reduce now. Only an up-to-date node does this, because it must know
+    /// whether they have returned.
     pub(in crate::engine) fn departures_due(&self, now: Now) -> Option<Vec<NodeId>> {
         let is_old = |(ms, _): &&(u64, NodeId)| ms + self.config.limits.departed_ms <= now.wall_ms;
         let old = self.membership.members.departures.by_time.iter().take_while(is_old);

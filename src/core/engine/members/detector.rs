@@ -11,7 +11,8 @@ const DEVIATION_MS_MIN: f64 = 100.0;
 const PHI_SUSPECT: f64 = 3.0;
 const PHI_DOWN: f64 = 8.0;
 
-/// The arrival times of one peer's heartbeats.
+/// The phi accrual failure detector for one peer. It keeps the recent intervals between the peer's heartbeats, and
+/// estimates from them whether the peer is alive, suspect or down.
 #[derive(Clone, Debug)]
 pub struct Detector {
     intervals_ms: VecDeque<u64>,

@@ -1,4 +1,5 @@
-//! The voters as one node knows them. The consensus changes them, and the members only read them.
+//! A read-only view of the voters, the members that take part in consensus. The consensus module changes the set of
+//! voters. The membership code only reads it, for example to tell whether this node reaches a quorum.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,8 @@ use crate::engine::Liveness;
 use crate::engine::paxos::lock::Watch;
 use crate::engine::paxos::{DurabilityEvidence, QuorumError, StoreId, Voter, Voters};
 
-/// Tells who votes, and whether this node reaches enough of them.
+/// A read-only view of this node's consensus state. It tells which members are voters, whether this node is one of
+/// them, and whether it reaches a quorum.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::engine) struct Electorate<'a> {
     pub node: &'a NodeId,

@@ -39,8 +39,8 @@ pub enum NotLost {
     Address(#[from] AddressError),
 }
 
-/// The reason why a quorum did not agree. The member is not evicted. If the result is unknown, the quorum may still
-/// have agreed.
+/// The reason why a quorum did not agree to evict a member. The member is not evicted. If the result is unknown, the
+/// quorum may still have agreed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotAgreed {
     /// The voters gave no decision.

@@ -1,14 +1,18 @@
-//! Lets a member expire that the voters have not reached for a long time.
+//! Removes a member from the cluster automatically once no voter has reached it for a long time. The member has then
+//! *expired*, and nobody waits for it any more.
 //!
-//! Each voter counts the time for which it has a quorum, and no voter reaches the member. Now and then, it records the
-//! count in the member's document, so that a restart loses little of it. A side without a quorum counts nothing, and so
-//! expires nobody.
+//! Each voter counts the time during which it has a quorum while no voter reaches the member. Now and then, it records
+//! the count in the member's document, so that a restart loses little of it. A side without a quorum counts nothing,
+//! and so expires nobody.
 //!
 //! The member keeps its key. If it returns, it catches up, finds that it has expired, and announces itself again.
-//! Meanwhile the stable clock has gone on without it, which needs two precautions:
+//! Meanwhile the stable clock (the ops that every member has on its disk) has advanced without it, which needs two
+//! precautions:
 //!
-//! - A write no longer names a stable creation of its document. So the member gets no live batches.
-//! - A session token leaves out stable writes. So each token names the latest expiry, which the member lacks.
+//! - A write does not depend on the creation of its document once that creation is stable, but the member may lack the
+//!   creation. So the member gets no live batches until it has caught up.
+//! - A session token leaves out stable writes, which the member may lack too. So each token names the write that
+//!   recorded the latest expiry, and the member must catch up before it can satisfy the token.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +36,8 @@ const AGAIN_MS: u64 = 10_000;
 /// The number of documents in one write.
 pub(super) const WRITTEN_AT_ONCE: usize = 64;
 
+/// A voter's timers for the members that no voter can reach. A member expires when its timer reaches the member's own
+/// timeout.
 #[derive(Debug, Default)]
 pub(super) struct Absences {
     /// For how long each lost member has been absent, in ms. Empty unless this node is a voter with a quorum.
@@ -42,14 +48,14 @@ pub(super) struct Absences {
     pub recorded: BTreeSet<NodeId>,
 }
 
-/// The record that a voter writes about an absent member.
+/// An update that a voter writes into the document of a member that is or was unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absence {
-    /// It has been absent for this long, in ms.
+    /// The member has been unreachable for this long, in ms.
     Lasts(u64),
-    /// It is back.
+    /// The member is reachable again, so its recorded absence is removed.
     Ended,
-    /// It expires.
+    /// The member has been unreachable for too long, and expires.
     Expired,
 }
 
@@ -70,7 +76,7 @@ impl Membership {
         (self.absences.counted, self.absences.counted_at_ms) = (counted, now_ms);
     }
 
-    /// Call this if not all that was due could be written.
+    /// Call this if some of the due updates could not be written. It delays the next attempt.
     pub fn delay_absences(&mut self, now: Now) {
         self.absences.not_before_ms = now.mono_ms() + AGAIN_MS;
     }

@@ -1,11 +1,14 @@
-//! Forgets an ephemeral member that has been gone for its [`forget_ms`](crate::engine::Expiry::forget_ms).
+//! Removes an ephemeral member (a host that is not expected to return) for good, once it has been gone for its
+//! [`forget_ms`](crate::engine::Expiry::forget_ms). The member is then *forgotten*.
 //!
 //! The voters count that time as they count an [absence](super::expiry): only while they have a quorum. Then one of
-//! them deletes the member's document, and adds the node to a *mark*. From then on, members refuse its links, and
-//! nothing waits for its return. Only its rows in the clock stay, because an old disk can still hold its dots.
+//! them deletes the member's document, and adds the node to a *mark*, a permanent tombstone that lists forgotten nodes.
+//! From then on, members refuse its links, and nothing waits for its return. Only its rows in the clock stay, because
+//! an old disk can still hold its dots.
 //!
-//! Marks are numbered, so that the [fold](crate::crdt::counter::fold) of counters can name all nodes up to one of them.
-//! They are elements of sets in the documents `members/forgotten-<n>`, and so they travel and last as all data does.
+//! Marks are numbered, so that a [fold](crate::crdt::counter::fold), which merges the counter shares of forgotten
+//! nodes, can refer to all nodes up to a certain mark. Marks are elements of sets in the documents
+//! `members/forgotten-<n>`, so they are replicated and stored like any other data.
 //!
 //! ```text
 //! mark   the number, and the keys of the nodes: all in hex, with spaces between them
@@ -28,10 +31,12 @@ const MARKS_PER_DOCUMENT: u64 = 64;
 const FIELD: &str = "marks";
 /// A voter records its count at this interval, so a restart of all voters loses no more.
 const RECORD_MS: u64 = 6 * 3_600_000;
-/// A wait can be longer by this part, so that the members of that time share one write.
+/// A deadline is rounded up by at most `1 / BATCH_PART` of the wait, so that members with similar deadlines share one
+/// write.
 const BATCH_PART: u64 = 12;
 
-/// The nodes that the cluster has forgotten.
+/// The ephemeral members that the cluster has removed for good (*forgotten*), and whose links it refuses. Each is
+/// listed in a *mark*: a numbered, replicated tombstone for the nodes that were forgotten together.
 #[derive(Clone, Debug, Default)]
 pub struct Marks {
     by_node: BTreeMap<u64, u64>,
@@ -59,7 +64,7 @@ impl Marks {
         self.writes.get(&number).copied()
     }
 
-    /// Adds the marks of a document. No mark ever ends.
+    /// Adds the marks of a document. A mark is never removed.
     pub(super) fn read(&mut self, document: &Document) {
         for cell in document.cells_of(FIELD) {
             let element = CellKey::decode(cell.key).and_then(|key| Value::decode(key.sub).ok());
@@ -75,7 +80,8 @@ impl Marks {
     }
 }
 
-/// When this node must next write about each ephemeral member that is gone.
+/// A timer for each ephemeral member that has left or expired. When it is due, a voter records for how long the member
+/// has been gone, or forgets the member for good. The timers run only while this node is a voter with a quorum.
 #[derive(Debug, Default)]
 pub(super) struct Countdowns {
     /// For how long this process has been a voter with a quorum, in ms. The deadlines are times of this clock.
@@ -103,12 +109,12 @@ impl Countdowns {
     }
 }
 
-/// The record that a voter writes about an ephemeral member that is gone.
+/// The update that a voter writes about an ephemeral member that has left or expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gone {
-    /// It has been gone for this long, in ms.
+    /// The member has been gone for this long, in ms.
     For(u64),
-    /// It is forgotten.
+    /// The member has been gone for long enough, and is forgotten: its document is deleted, and it cannot return.
     ForGood,
 }
 

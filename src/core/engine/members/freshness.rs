@@ -1,6 +1,7 @@
-//! Tells timers up to which time this node has the writes of its peers.
+//! Finds the time up to which this node has received the writes of its peers, so that timeouts do not act on stale
+//! data.
 //!
-//! A timer that deletes or takes over concludes from silence: no renewal has arrived. But the renewal may wait in a
+//! A timer that deletes data or takes over work does so because no renewal has arrived. But the renewal may wait in a
 //! socket, because this node was frozen or its link is slow. Old heartbeats wait there too, so their arrival proves
 //! nothing.
 //!
@@ -8,8 +9,9 @@
 //! a TCP timestamp (RFC 7323, section 3). When this node has all ops that a heartbeat reports, it is *synced* with the
 //! peer up to the repeated time.
 //!
-//! Most [quiet](super::probes) peers have not answered for many seconds. So the last answers stand in for all of them.
-//! That is enough to see that a timer is due. Before a timer deletes, the node asks all peers.
+//! A [quiet](super::probes) peer sends no regular heartbeats, so most such peers were last heard many seconds ago. The
+//! few that answered a probe most recently therefore stand in for all of them. That is enough to see that a timer is
+//! due. Before a timer deletes, the node asks all peers.
 
 use super::membership::Context;
 use super::peer::Peer;
@@ -31,6 +33,8 @@ const ALONE_MS: u64 = 10_000;
 /// A node is up to date if it is synced up to this long ago, in ms. On a good link, that is three heartbeats at most.
 const UP_TO_DATE_MS: u64 = 3_000;
 
+/// Detects that this process has just started, or has woken from a freeze (a long gap between two ticks). Its data may
+/// then be stale, so timers must not act until it has synced with its peers.
 #[derive(Debug)]
 pub(super) struct Freshness {
     ticked_ms: u64,
@@ -110,7 +114,8 @@ impl Membership {
         (cx.now.mono_ms() >= ticked_ms + CLOSE_MS).then_some(ticked_ms)
     }
 
-    /// Ends the wait after a start or a freeze. Half of the peers are not enough here: they may have been frozen too.
+    /// Ends the wait after a start or a freeze, once this node is synced with all peers that it hears. Half of the
+    /// peers are not enough here: they may have been frozen too.
     pub fn finish_waking(&mut self, cx: &mut Context<'_>) {
         // The ops that a quiet peer has reported can arrive long before its next heartbeat.
         cx.peers.iter_mut().for_each(|(_, peer)| peer.finish_syncing(cx.state.clock()));

@@ -1,4 +1,5 @@
-//! The gate keeps a cluster from writing what its older members cannot read. It governs writes, never reads.
+//! The feature gate for rolling upgrades. It keeps a cluster from writing what its older members cannot read. It
+//! governs writes, never reads.
 //!
 //! Each member announces its feature level in its member document: version 0.4 has level 2, version 0.3 has level 1,
 //! and version 0.2 announced none. The gate is open up to some level, and that level only rises. A voter with a quorum
@@ -6,7 +7,8 @@
 //! cluster starts open.
 //!
 //! A node records the level in its own member document, and the highest record counts. Clients cannot write these
-//! documents, and exports leave them out. An older member takes a higher record for its own level.
+//! documents, and exports leave them out. An older member reads a record above its own level as if it had its own
+//! level.
 //!
 //! This version writes at [`ASSUMED_LEVEL`] even without a record. [`inquiry`](super::inquiry) keeps these writes out
 //! of a cluster that is not ready for them.
@@ -28,6 +30,8 @@ pub const LEVEL: &str = "feature_level";
 /// The field of a member document with the level up to which the gate is open.
 pub const OPENED: &str = "gate";
 
+/// This node's view of the feature gate: the feature level up to which the cluster may write, and the members that
+/// still run an older version.
 #[derive(Clone, Debug, Default)]
 pub(in crate::engine) struct Gate {
     /// The highest level for which this process knows that somebody has opened the gate, or 0.

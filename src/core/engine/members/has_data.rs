@@ -1,4 +1,5 @@
-//! Tells whether a node has the data of its cluster.
+//! Tells whether a node has ever received the full state of its cluster. A node that has just joined, or has lost its
+//! store, has not, so its empty state must not be mistaken for the cluster's data.
 //!
 //! The node that creates a cluster has the data. Every other node gets it by a catch-up from a node that has it.
 //! A catch-up from another node is no proof, because that node may have lost its store too. The cluster id is no proof
@@ -10,6 +11,8 @@ use crate::engine::Liveness;
 use crate::engine::rows::keys::HAS_DATA;
 use crate::engine::rows::persist::{Tree, WriteBatch};
 
+/// A persistent flag that says whether this node has ever had the full state of its cluster, because it created the
+/// cluster or caught up from a node that had the state.
 #[derive(Debug)]
 pub(super) struct DataFlag {
     /// This node has the data.

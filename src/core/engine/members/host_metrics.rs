@@ -1,8 +1,9 @@
 //! Carries the measurements of hosts, such as their load. They change all the time and few nodes read them, so they are
-//! no documents: they have no dot, no signature and no place in the log.
+//! not stored as replicated documents: they have no dot, no signature and no place in the log.
 //!
-//! A member sends its metrics with the heartbeats on its steady links, and to one voter: its *home*. A node that reads
-//! the metrics of all hosts asks the voters. Without a voter, it asks its neighbours.
+//! A member sends its metrics with the heartbeats on its steady links (those with regular heartbeats), and to one
+//! voter: its *home*. A node that reads the metrics of all hosts asks the voters. Without a voter, it asks its
+//! neighbours.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +17,8 @@ use crate::engine::{Liveness, Now};
 /// A node asks at most this often, in ms.
 const ASK_PAUSE_MS: u64 = 2_000;
 
+/// The latest metrics of each host that this node knows, such as its load, and the progress of this node's last request
+/// for them.
 #[derive(Debug, Default)]
 pub(super) struct Hosts {
     known: BTreeMap<NodeId, Known>,
@@ -24,6 +27,7 @@ pub(super) struct Hosts {
     next_ask_ms: u64,
 }
 
+/// The latest metrics of one host, with the time at which this node got them, so that their age can be computed later.
 #[derive(Debug)]
 struct Known {
     /// The metrics at the time `at_ms`.

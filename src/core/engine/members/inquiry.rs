@@ -1,13 +1,15 @@
-//! Finds out whether the [gate] of a peer of version 0.4 is open, before this node links with it.
+//! A compatibility check for rolling upgrades. Before this node establishes a link with a peer of version 0.4, it finds
+//! out whether the peer's feature [gate] is open, that is, whether the peer's cluster allows the format that this
+//! version writes.
 //!
 //! This version always writes at [`ASSUMED_LEVEL`]. A cluster whose gate is still closed for that level may have members
 //! of version 0.3, which would misread these writes. So a node that knows no record of the level looks for one at the
 //! peer first.
 //!
-//! Neither the offer nor any message of version 0.4 tells the state of the gate. So this node asks for a catch-up, skips
-//! to the member documents, and keeps nothing. Meanwhile it leaves its own end of the link unestablished, and sends no
-//! ops, votes or heartbeats. If the peer has no such record, this node asks again now and then. Once it knows of one,
-//! it closes the link, and the next one is an ordinary link.
+//! Neither the offer of protocol versions nor any message of version 0.4 tells the state of the gate. So this node asks
+//! for a catch-up, skips to the member documents, and keeps nothing. Meanwhile it leaves its own end of the link
+//! unestablished, and sends no ops, votes or heartbeats. If the peer has no such record, this node asks again now and
+//! then. Once it knows of one, it closes the link, and the next one is an ordinary link.
 
 use super::gate::{self, ASSUMED_LEVEL, FEATURE_LEVEL};
 use super::membership::Context;
@@ -31,17 +33,21 @@ pub const ENDED: &str = "the gate of version 0.4 is open, so the nodes link agai
 /// The time between two questions, in ms.
 const PAUSE_MS: u64 = 2_000;
 
-/// The inquiry on one link.
+/// The state of the compatibility check on one link to a peer of version 0.4. The check reads the peer's member
+/// documents through a catch-up, and looks for a record that the feature gate is open. The link is not established
+/// meanwhile.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Inquiry {
     /// The running catch-up, and the clock of its snapshot.
     session: Option<(u64, Clock)>,
-    /// No op of this clock is a record. So each further question costs the peer only its new writes.
+    /// The ops that were searched already. None of them records an open gate, so each further question costs the peer
+    /// only its new writes.
     searched: Clock,
     due_ms: u64,
 }
 
-/// What the answers of a peer have shown.
+/// The result of one search of the peer's member documents: whether they record that the feature gate is open up to
+/// [`ASSUMED_LEVEL`].
 enum Finding {
     Record,
     NoRecord,

@@ -1,4 +1,5 @@
-//! Links to peers: the hello, heartbeats, reports of durable ops, and the reachable members.
+//! The membership protocol on a link to a peer: the hello that admits or refuses the peer, heartbeats, and reports of
+//! the ops that are on this node's disk. It also keeps the list of unreachable members up to date.
 
 use super::membership::Context;
 use super::peer::{Link, Peer};

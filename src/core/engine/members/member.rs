@@ -17,7 +17,7 @@ use crate::engine::paxos::StoreId;
 use crate::engine::{Config, Expiry, Liveness};
 use crate::history::audit::SignedHead;
 
-/// The field that holds the signed head in a member's document.
+/// The field of a member's document that holds the signed head of its audit log, which is a hash chain.
 pub const AUDIT: &str = "audit";
 /// The collection with one document for each member.
 pub const COLLECTION: &str = "members";
@@ -41,7 +41,7 @@ pub enum Departure {
     Lost,
     /// It has left by itself.
     Resigned,
-    /// See [`expiry`](super::expiry).
+    /// The voters could not reach it for too long, see [`expiry`](super::expiry).
     Expired,
 }
 
@@ -57,7 +57,7 @@ impl Departure {
     /// The edits of the member's document.
     pub fn edits(self) -> Vec<Edit> {
         let way = Edit::Set { field: DEPARTURE.into(), value: self.name().into() };
-        // A count can outlive a concurrent return.
+        // The recorded time of an earlier absence can survive a concurrent return, so remove it.
         vec![departure(), way, Edit::Unset { field: GONE_MS.into() }]
     }
 }
@@ -75,7 +75,8 @@ pub struct Member {
     pub expiry: Expiry,
     /// For how long the voters had not reached it when they last recorded that, in ms.
     pub absent_ms: u64,
-    /// The same for the time since an ephemeral member has left or expired.
+    /// For how long an ephemeral member had been gone after leaving or expiring, when the voters last recorded that, in
+    /// ms.
     pub gone_ms: u64,
     /// The multiaddresses that the node listens on.
     pub addresses: Vec<String>,
@@ -85,7 +86,7 @@ pub struct Member {
     pub region: String,
     /// The version of Folkmoot that it runs.
     pub software: String,
-    /// The start of the node that wrote the document.
+    /// The incarnation of the node that wrote the document.
     pub replica: Option<ReplicaId>,
     /// The store id of its acceptor. It is part of the member's identity as a voter.
     pub acceptor: Option<StoreId>,
@@ -95,8 +96,9 @@ pub struct Member {
     pub gate: u64,
 }
 
-/// The members, as read from their documents. The map also has all permanent members that have ever left, so recurring
-/// work uses [`Members::present`] or [`Members::current`].
+/// The table of the cluster's members, as read from their replicated documents. It also contains all permanent members
+/// that have ever left, so recurring work should iterate over [`Members::present`] or [`Members::current`] instead of
+/// the whole table.
 #[derive(Clone, Debug, Default)]
 pub struct Members {
     all: BTreeMap<NodeId, Member>,
@@ -179,7 +181,7 @@ impl Members {
         self.all.get(node).map_or_else(|| self.is_forgotten(node), |member| member.left)
     }
 
-    /// True if lists leave out the worker of this node's host.
+    /// True if the node has expired or is forgotten. Lists then leave out the worker of its host.
     pub fn is_hidden(&self, node: &NodeId) -> bool {
         self.has_expired(node) || self.is_forgotten(node)
     }
@@ -189,19 +191,22 @@ impl Members {
         self.all.get(node).map_or_else(|| self.is_forgotten(node), |member| member.expiry.is_ephemeral)
     }
 
-    /// True if the member has left, and a later host with its name is another host. Only a host that replaces a lost
-    /// one takes over its instances and its drain.
+    /// True if the member has left, and a later host with the same name does not count as its replacement. That is the
+    /// case if the member resigned or was ephemeral. Only a host that replaces a lost one takes over its instances and
+    /// its drain.
     pub fn has_no_heir(&self, node: &NodeId) -> bool {
         let has_resigned = self.all.get(node).is_some_and(|member| member.departure == Departure::Resigned);
         self.has_left(node) && (has_resigned || self.is_ephemeral(node))
     }
 
-    /// A write that no expired or forgotten member has, unless it has caught up since, and its time.
+    /// The time and the dot of the latest write that expired or forgot a member. No such member has this write, unless
+    /// it has caught up since.
     pub fn latest_expiry(&self) -> Option<(HybridTime, Dot)> {
         self.latest_expiry.into_iter().chain(self.marks.write_of(self.marks.last())).max_by_key(|(at, _)| *at)
     }
 
-    /// A member that has expired, and is not ephemeral, may know the writes up to this time.
+    /// The time at which the last of the currently expired permanent members expired. Such a member can return, and may
+    /// know the writes up to this time.
     pub fn latest_permanent_expiry(&self) -> Option<HybridTime> {
         self.latest_permanent_expiry
     }
@@ -262,7 +267,8 @@ impl Member {
         self.left && self.departure == Departure::Expired
     }
 
-    /// What the document of a forgotten node means, whatever a late write has put there. A voter deletes it at once.
+    /// The member that the document of a forgotten node stands for, whatever a late write has put there: one that has
+    /// left and is due to be forgotten, so that a voter deletes the document at once.
     pub(in crate::engine) fn forgotten(self) -> Self {
         Self { name: self.name, left: true, expiry: Expiry { forget_ms: 0, ..Expiry::EPHEMERAL }, ..Self::default() }
     }

@@ -1,4 +1,6 @@
-//! [`Membership`]: the state of this folder, and its interface to the replica.
+//! [`Membership`] holds the state of all modules in `members`: the cluster's id, its members, their liveness and the
+//! links that this node needs. The replica changes it through a `Context`, and others read it through a
+//! [`MembershipView`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +26,8 @@ use crate::engine::paxos::{LeaseState, QuorumError};
 use crate::engine::state::State;
 use crate::engine::{Config, Now};
 
-/// The cluster of this node: its id, its members, and the links that this node needs.
+/// This node's knowledge of its cluster: the cluster's id, the members and their liveness, and the links that this node
+/// needs.
 #[derive(Debug)]
 pub(in crate::engine) struct Membership {
     pub(super) cluster: Option<ClusterId>,
@@ -58,7 +61,7 @@ pub(in crate::engine) struct Membership {
     pub(super) unreachable_for: Option<(u64, bool)>,
     /// The members whose document or link has changed since then.
     pub(super) changed: BTreeSet<NodeId>,
-    /// For a number of disks, the ops that a voter has counted on so many disks.
+    /// Maps a number of disks to the ops that a voter has confirmed to be on that many disks.
     pub(super) counted_copies: BTreeMap<usize, Clock>,
 }
 
@@ -74,7 +77,8 @@ pub struct MembershipView<'a> {
     pub(in crate::engine) peers: &'a Peers,
 }
 
-/// The membership changes only itself and the links.
+/// The fields of the replica that [`Membership`] borrows for one call. It can change the links to peers and emit
+/// outputs, but it can only read the documents and the voters.
 pub(in crate::engine) struct Context<'a> {
     pub now: Now,
     pub config: &'a Config,

@@ -1,4 +1,4 @@
-//! Members of the cluster, and the links to them.
+//! Cluster membership: who the members are, the links to them, failure detection, and the removal of members.
 //!
 //! | | |
 //! |---|---|
@@ -11,17 +11,17 @@
 //! | [`tree`], `topology` | which node forwards to which; the members that this node keeps links to |
 //! | `has_data` | whether this node has the data of its cluster |
 //! | [`overview`] | the members that this node has no link to; the stable clock and the clean-up clock |
-//! | `reach` | the members without a link, while this node hears no voter |
+//! | `reach` | the liveness of members without a link, while no voter is reachable |
 //! | [`freshness`] | the time up to which this node has the writes of its peers |
-//! | `at_work` | whether the silence of a node means that nothing has changed |
+//! | `at_work` | which incarnation of each member is live and able to write |
 //! | `copies` | the number of disks that have a write |
 //! | [`attributes`] | whether others can dial a node, and whether it may vote |
 //! | [`probes`], [`detector`] | which links get a heartbeat; failure detection |
-//! | [`host_metrics`] | the measurements of hosts, which are no documents |
+//! | [`host_metrics`] | the measurements of hosts, which travel outside the documents |
 //! | [`eviction`] | removal of a lost member, by a quorum |
 //! | [`expiry`] | removal of a member that has been absent for long |
-//! | [`departed`] | what remains of a member that has left |
-//! | [`forgetting`] | the end of all that remains of an ephemeral member |
+//! | [`departed`] | shrinks the document of a member that has left |
+//! | [`forgetting`] | permanent removal of an ephemeral member that is gone |
 //! | [`fence`] | replicas whose writes a quorum has stopped |
 
 mod at_work;

@@ -1,4 +1,5 @@
-//! Tells each node about the members that it has no link to, and decides which ops the members have.
+//! Tells each node whether the members that it has no link to are alive, and computes which ops all members have
+//! stored. Clean-ups, such as the removal of tombstones, depend on that.
 //!
 //! Every member has a link to each voter. So only the voters hear from all members of a large cluster. Each voter
 //! sends its [`Overview`] to its peers. A node uses it only for members about which it has no direct knowledge.
@@ -8,8 +9,8 @@
 //! - The *stable clock* covers the ops on the disk of every member. It stops while one member is off.
 //! - The *clean-up clock* skips the members that are *away*: those that have lacked ops for
 //!   [`Limits::away_ms`](crate::engine::Limits::away_ms). It also skips an ephemeral member that was lost before it
-//!   reported any op of this process. Such a member would hold the clock at zero, and the next one often comes before it
-//!   expires.
+//!   reported any op of this process. Such a member would hold the clock at zero until it expires, and by then another
+//!   one has often been lost in the same way.
 //!
 //! Neither clock may decide what a reader sees.
 
@@ -24,6 +25,9 @@ use crate::engine::message::{Message, Overview};
 use crate::engine::paxos::Voters;
 use crate::engine::{Liveness, Mutant};
 
+/// This node's own [`Overview`], and the latest ones that it has received from the voters. An overview says which
+/// members a voter reaches and which ops all members have stored, so a node learns from it about members that it has no
+/// link to.
 #[derive(Debug, Default)]
 pub(super) struct Overviews {
     /// This node's own view. Its sets are empty unless this node is a voter.

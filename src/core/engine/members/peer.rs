@@ -1,4 +1,5 @@
-//! A peer, and its link if there is one.
+//! What this node knows about each other node: a [`Peer`] holds its liveness and the ops that it has stored, and a
+//! [`Link`] holds the state of the current connection to it, if there is one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use crate::engine::paxos::{DurabilityEvidence, StoreId};
 use crate::engine::wire::messages::Wire;
 use crate::engine::{Liveness, Now};
 
-/// The members that this node has met since it started, and other nodes that had a link lately.
+/// The table of this node's peers, with their links. It contains the members that this node has met since it started,
+/// and other nodes that had a link lately.
 #[derive(Debug, Default)]
 pub struct Peers(BTreeMap<NodeId, Peer>);
 
@@ -222,8 +224,9 @@ impl Peer {
         }
     }
 
-    /// The time at which [`Peer::durable`] was true, as far as one can expect. A quiet peer reports rarely, and is not
-    /// behind for that. Any other peer should have reported just now.
+    /// The time at which [`Peer::durable`] is assumed to have been current, in ms, for measuring the peer's lag. A
+    /// quiet peer reports rarely, which does not mean that it lags, so its last report counts. Any other peer should
+    /// have reported just now.
     pub fn durable_at_ms(&self, now: Now) -> u64 {
         if self.is_quiet() && self.liveness == Liveness::Alive { self.reported_ms } else { now.mono_ms() }
     }

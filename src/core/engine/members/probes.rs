@@ -11,7 +11,8 @@
 //!   peer then probes its own link to that member, and believes only its own probe.
 //! - A node that loses a link also *sweeps*: it probes all its links once.
 //! - A link is also probed if it was silent for [`SILENCE_MS`], or if a request on it gets no answer.
-//! - A link rests for two round trips after each probe. Otherwise the probes of an overloaded cluster would keep it so.
+//! - A link rests for two round trips after each probe. Otherwise the probes would keep an overloaded cluster
+//!   overloaded.
 //!
 //! Each heartbeat says which kind it is. So the two ends of a link need not agree on whether it is steady.
 
@@ -38,8 +39,8 @@ const ROUND_TRIP_MS_MAX: u64 = 2_000;
 const SWEEP_PAUSE_MS: u64 = 2_000;
 /// The least time between two sweeps or suspicions, in usual round trips. An overloaded node loses links all the time.
 const PAUSE_ROUND_TRIPS: u64 = 10;
-/// No link is silent for longer, in ms. A voter would need a second for each member to come round to a link. This also
-/// keeps the mappings of a NAT.
+/// No link is silent for longer, in ms. Regular probes alone are too rare for that, because a voter has a link to each
+/// member and probes only one each second. This also keeps the mappings of a NAT alive.
 const SILENCE_MS: u64 = 45_000;
 /// The interval at which a member probes its home voter, in ms.
 const HOME_MS: u64 = 5_000;
@@ -51,7 +52,8 @@ pub const SILENT: &str = "the peer does not answer";
 /// The number of answers from which a node concludes how far it is [synced](super::freshness).
 const ANSWERS_KEPT: usize = 3;
 
-/// The probes of one link.
+/// The failure detection state of one link: whether the peer sends regular heartbeats, when this node last probed it,
+/// whether an answer is outstanding, and the round-trip time.
 #[derive(Debug, Default)]
 pub struct Probing {
     /// True if the peer sends no regular heartbeats.
@@ -122,7 +124,8 @@ impl Probing {
     }
 }
 
-/// The probes of one node.
+/// Schedules this node's SWIM-style probes across all its links: which link is probed next, when all links are probed
+/// at once (a *sweep*), and which suspected members must be reported to the peers.
 #[derive(Debug, Default)]
 pub(super) struct Prober {
     /// The time and the place of the next regular probe.

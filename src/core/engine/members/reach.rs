@@ -1,8 +1,9 @@
-//! Passes on liveness in a part of a large cluster that has no voter.
+//! Spreads the liveness of members in a large cluster, on a side of a partition that has no voter.
 //!
-//! One voter is enough to tell a node about all members: see [`overview`](super::overview). Without any, the neighbours
-//! do it, along the route of a batch. A gateway tells the other group which members of its own group it reaches. The
-//! gateway there tells its own group. No report flows back to its source, so a dead member cannot stay alive in a loop.
+//! One voter is enough to tell a node about all members: see [`overview`](super::overview). Without a voter, the
+//! neighbours do it, along the relay tree that batches take. The members form groups there, and *gateways* link the
+//! groups. A gateway tells the other group which members of its own group it reaches. The gateway there tells its own
+//! group. No report flows back to its source, so a dead member cannot stay alive in a loop.
 
 use std::collections::BTreeSet;
 
@@ -19,12 +20,14 @@ const VOTERLESS_MS: u64 = 3_000;
 const START_MS_PER_MEMBER: u64 = 300;
 const START_MS_MAX: u64 = 60_000;
 
+/// What a node in a large cluster knows while it is cut off from all voters: since when that has lasted, and which
+/// members its neighbours report as reachable. These reports replace the voters' view of who is alive.
 #[derive(Debug, Default)]
 pub(super) struct Reach {
     /// The time since which this node hears no voter, in ms.
     since_ms: Option<u64>,
     has_heard_voter: bool,
-    /// True if that has lasted for [`VOTERLESS_MS`].
+    /// True if this node has heard no voter for [`VOTERLESS_MS`].
     pub is_voterless: bool,
     /// The members that the neighbours reach. Empty while this node hears a voter.
     pub members: BTreeSet<NodeId>,

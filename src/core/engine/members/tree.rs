@@ -27,7 +27,8 @@ const SEARCHED_MAX: usize = 128;
 /// Region and number of a group.
 type GroupName = (String, usize);
 
-/// The links and groups as one node sees them.
+/// The overlay along which batches are relayed in a cluster that is too large for a full mesh, as one node sees it. It
+/// holds the group of each member, and this node's neighbours: its own group, and gateways of other groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tree {
     groups: BTreeMap<NodeId, GroupName>,
@@ -35,7 +36,7 @@ pub struct Tree {
     mates: Vec<NodeId>,
     /// The gateways of other groups that this node is linked to, if it is a gateway itself.
     beyond: Vec<NodeId>,
-    /// The members of the groups that are all down, and for which this node is a gateway.
+    /// The members of each group in which all members are down, if this node is a gateway to that group.
     lost: Vec<NodeId>,
 }
 

@@ -13,7 +13,8 @@ use crate::document::batch::{Naming, OwnSlots, VALUE_BYTES_MAX, read_cell_name, 
 use crate::document::codec::{DecodeError, Reader, Writer};
 use crate::document::{CellRef, EntryRef};
 
-/// A cell from a peer. It is buffered until the catch-up ends.
+/// A cell that a peer has sent in a catch-up. It is *staged*: buffered, and merged into the state only when the
+/// catch-up ends.
 #[derive(Clone, Debug)]
 pub struct StagedCell<'a> {
     pub key: &'a [u8],
@@ -21,6 +22,7 @@ pub struct StagedCell<'a> {
     pub entries: Vec<StagedEntry<'a>>,
 }
 
+/// One entry of a cell, as a catch-up transfers it: either in full, or only as its dot.
 #[derive(Clone, Copy, Debug)]
 pub struct StagedEntry<'a> {
     pub entry: EntryRef<'a>,
@@ -29,7 +31,8 @@ pub struct StagedEntry<'a> {
     pub is_known: bool,
 }
 
-/// A position in the order of cells.
+/// The full name of a cell: its document and its key. A catch-up sends cells in the order of these names, so a name
+/// also marks how far a transfer has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CellName {
     pub document: String,
@@ -37,13 +40,14 @@ pub struct CellName {
 }
 
 impl CellName {
-    /// True if that cell is this one, or comes before it.
+    /// True if the cell with this `document` and `key` is `self`, or comes before it.
     pub fn reaches(&self, document: &str, key: &[u8]) -> bool {
         (document, key) <= (self.document.as_str(), self.key.as_slice())
     }
 }
 
-/// Encodes cells for one receiver. `clock` is the clock of this receiver.
+/// Encodes cells into one chunk of a catch-up. `clock` is the receiver's clock: of an entry that it covers, only the
+/// dot is written.
 #[derive(Debug)]
 pub struct ChunkWriter<'a> {
     pub writer: Writer,

@@ -1,10 +1,11 @@
-//! Which messages may overtake which.
+//! Assigns each message to one of the two priority lanes of a link, so that small control messages, such as heartbeats
+//! and votes, do not wait behind bulk data.
 
 use super::*;
 
-/// The messages of one lane arrive in order. Control overtakes data that waits for the link, but data never overtakes
-/// control. So hellos and announcements arrive before the messages that need them. Messages with
-/// [related clocks](super::references) must share a lane.
+/// The priority class of a message on a link. The messages of one lane arrive in order. Control overtakes data that
+/// waits for the link, but data never overtakes control. So hellos and announcements arrive before the messages that
+/// need them. Messages with [related clocks](super::references) must share a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Votes, heartbeats, reports, requests and acknowledgements.

@@ -1,4 +1,5 @@
-//! What a node says about itself and about the members that it reaches.
+//! The contents of heartbeats and other membership messages: what a node says about itself, such as its reachability
+//! and the metrics of its host, and what a voter says about the members that it reaches.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +11,9 @@ use crate::document::codec::{DecodeError, Reader, Writer};
 /// The maximum size of the metrics of one host. Those of 4,096 hosts fit into a message.
 pub const HOST_METRICS_BYTES_MAX: usize = 200;
 
-/// The times in a heartbeat, in ms of the monotonic clocks.
+/// The send time of a heartbeat, and an echo of the last send time that came from the receiver, as in TCP timestamps.
+/// From the echo, the receiver learns the round-trip time, and how recent the heartbeat is. Each time is in ms of the
+/// monotonic clock of the node that first sent it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Timestamps {
     /// The sender's time.
@@ -19,7 +22,7 @@ pub struct Timestamps {
     pub echo_ms: u64,
 }
 
-/// The kind of a heartbeat.
+/// The kind of a heartbeat: a regular one, a probe that asks for an answer, or such an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Beat {
     /// The sender sends one in each round. The receiver answers, unless it does the same.
@@ -30,13 +33,14 @@ pub enum Beat {
     Answer,
 }
 
-/// The kind of a heartbeat, and the facts about the disk of its sender.
+/// The part of a heartbeat that gives its kind and the status of the sender's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pulse {
     pub beat: Beat,
     /// True if the sender refuses writes, for example because its disk is full.
     pub cannot_write: bool,
-    /// The number of commits with votes on the sender's disk. See [`rollback`](crate::engine::consensus).
+    /// The number of commits with votes on the sender's disk. Peers remember it, so that a voter can detect that its
+    /// disk was rolled back. See `rollback` in [`consensus`](crate::engine::consensus).
     pub votes: u64,
 }
 
@@ -52,7 +56,8 @@ pub enum Reachability {
     BehindNat,
 }
 
-/// What a member says about itself. It tells how well the node suits as a voter, or as a relay.
+/// The properties that a member announces in its heartbeats. They tell how well the node is suited to be a voter or a
+/// relay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberAttributes {
     /// Whether other members can dial the node.
@@ -86,12 +91,13 @@ impl MemberAttributes {
     }
 }
 
-/// The members as one voter sees them.
+/// A voter's summary of the cluster: which members it reaches, and which ops all members have stored. Only voters have
+/// links to all members of a large cluster, so they send this summary to the other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overview {
-    /// The stable clock at the last clean-up.
+    /// The ops that every member had on its disk at the last clean-up (the *stable clock*).
     pub stable: Clock,
-    /// The clean-up clock. It covers `stable`.
+    /// The *clean-up clock*: like `stable`, which it covers, but without waiting for the members in `away`.
     pub cleanup: Clock,
     /// The nodes that the voter reaches, including itself. A list of those that are down would be shorter. But a voter
     /// that is new or behind does not know all members, and those that it left out would count as alive.
@@ -108,7 +114,7 @@ pub struct HostMetrics {
     pub node: NodeId,
     /// The time since the host measured them, without their time in the network.
     pub age_ms: u64,
-    /// The engine does not read them.
+    /// The encoded measurements. They are opaque to the engine.
     pub values: Arc<[u8]>,
 }
 

@@ -1,4 +1,5 @@
-//! Encodes each clock as a difference from a *reference*: a clock that both sides of the link know.
+//! Delta encoding for the vector clocks in messages. Each clock is sent as its difference from a *reference*: a clock
+//! that both sides of the link know, usually the last one that was sent for the same purpose (its *role*).
 //!
 //! ```text
 //! reference u8 (0 the empty clock, 1 the last clock of this role, 2 the last clock of the related role)
@@ -19,7 +20,8 @@ use crate::document::codec::{DecodeError, Reader, Writer};
 /// Far more nodes than a voter can have links to. Without a bound, differences could add up for ever.
 const REACHED_MAX: usize = 1 << 16;
 
-/// The meaning of a clock in a message.
+/// The purpose of a vector clock in a message. A link remembers the last clock of each role, so that the next one can
+/// be sent as a difference from it.
 #[derive(Clone, Copy, Debug)]
 pub enum Role {
     /// The sender's clock in a request.
@@ -47,7 +49,8 @@ impl Role {
     }
 }
 
-/// The last clock of each role and the last set of reached nodes, in one direction of a link.
+/// The state of the delta encoding in one direction of a link: the last clock of each role, and the last set of nodes
+/// that a voter reached. Sender and receiver keep equal copies, so a message carries only the differences.
 #[derive(Clone, Debug, Default)]
 pub struct References {
     clocks: [Clock; Role::COUNT],

@@ -1,4 +1,5 @@
-//! The rows of clocks in messages.
+//! The parts of messages that carry a vector clock or some of its rows, and their encoding. A *row* is the entry of one
+//! replica in a clock: the replica, and the seq up to which its ops are known.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use crate::clock::{Clock, HybridTime, NodeId, Slot};
 use crate::document::batch::{Naming, OpReader, OwnSlots, PeerSlots};
 use crate::document::codec::{DecodeError, Reader, Writer};
 
-/// A replica in a clock, with the hash at the end of its chain.
+/// One row of the sender's vector clock at the start of a catch-up: a replica and its seq. It comes with the head of
+/// the hash chain over that replica's batches, which the receiver needs to verify later batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockEntry {
     pub slot: Slot,
@@ -18,7 +20,8 @@ pub struct ClockEntry {
     pub head: [u8; 32],
 }
 
-/// The sender's clock in a request.
+/// The vector clock that a node sends when it requests a catch-up or a self-check, so that the peer knows which ops it
+/// has. It includes some heads of the replicas' hash chains, with which the peer detects forks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AskedClock {
     pub clock: Clock,
@@ -26,7 +29,8 @@ pub struct AskedClock {
     pub heads: Vec<(Slot, [u8; 8])>,
 }
 
-/// A member had this clock at this time. Its later ops have later stamps.
+/// A member's statement that it had exactly this vector clock at the time `at`, and that its later ops will have later
+/// timestamps. Once a node has the reported ops of all members, its state at that past time can no longer change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClockReport {
     /// True if the receiver must answer with its own clock report.
@@ -40,7 +44,8 @@ pub struct ClockReport {
     pub down: BTreeMap<NodeId, HybridTime>,
 }
 
-/// One step of the search for a base. The default chooses the empty base.
+/// One message of the handshake in which the two sides of a new link find their *base*: a vector clock whose ops both
+/// have stored, so that later clocks can be sent as differences from it. The default value chooses the empty base.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Round {
     /// Counts from 0.

@@ -1,4 +1,5 @@
-//! The choices in the messages of a catch-up.
+//! The parameters in the messages of a catch-up (an anti-entropy session): what the receiver asks for, how the sender
+//! finds the missing entries, which sets are compared, and where a piece of a large cell belongs.
 
 use super::chunk::CellName;
 use crate::document::batch::{read_cell_name, write_cell_name};
@@ -9,7 +10,8 @@ use crate::engine::fingerprint::Shards;
 /// items.
 pub const SYMBOLS_MAX: usize = 1 << 18;
 
-/// What a receiver asks for.
+/// What a node asks for when it requests an anti-entropy session from a peer: a catch-up, the rest of an interrupted
+/// one, or a repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Goal {
     /// All that it lacks. `kept_until`: the last cell that it has kept from an earlier session.
@@ -66,12 +68,12 @@ pub enum Mode {
     Compare,
 }
 
-/// The two comparisons that a session can have.
+/// Says which of the two set reconciliations of a catch-up session a message belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compared {
     /// The entries of both states.
     States,
-    /// The cells that the receiver has kept, and the cells of the snapshot.
+    /// The cells that the receiver has kept from an interrupted catch-up, and the cells of the sender's snapshot.
     Kept,
 }
 
@@ -85,7 +87,8 @@ impl Compared {
     }
 }
 
-/// The place of some bytes in a large cell.
+/// The header of one fragment of a cell that is too large for a single chunk of a catch-up. It identifies the cell, and
+/// gives the position of the fragment in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
     /// The hash of the whole cell.

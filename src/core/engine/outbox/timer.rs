@@ -1,4 +1,5 @@
-//! Remembers whether a commit is needed, and how soon.
+//! Decides when the replica next commits its changes to the write-ahead log. A change that somebody waits for is
+//! committed at once, while other changes wait a moment so that they share one sync of the disk.
 
 use crate::engine::Now;
 
@@ -6,9 +7,11 @@ use crate::engine::Now;
 const LAZY_US_MIN: u64 = 100_000;
 /// In a larger cluster, the pause is this long for each member, in µs.
 const LAZY_US_EACH: u64 = 35_000;
-/// The longest pause. Two syncs write about 16 KB.
+/// The longest such pause, in µs. Two syncs write about 16 KB.
 const LAZY_US_MAX: u64 = 1_400_000;
 
+/// Remembers whether there are changes to commit to the disk, and whether the commit must start at once or can wait
+/// until a deadline.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct CommitTimer {
     is_touched: bool,

@@ -1,4 +1,5 @@
-//! Compares the documents that the two sides changed. It reads their names in order, in slices.
+//! Compares the documents that the two sides of a network partition changed, for the report of that partition. It reads
+//! their names in order, spread over several steps of the replica.
 
 use std::collections::btree_map::Entry;
 use std::ops::Bound;
@@ -14,7 +15,8 @@ use crate::engine::work::{Budget, count_visits};
 /// To look up and remember the conflicts of a document takes as long as to visit this many documents.
 const CONFLICTS_COST: usize = 4;
 
-/// The changes of all members that came back, for the report.
+/// The totals for the report of a partition: how many documents changed on this side (`here`), on the other side
+/// (`there`), and on both. They cover all members that came back, and are computed over several steps.
 #[derive(Debug, Default)]
 pub(super) struct Comparison {
     /// The last name that was read.
@@ -29,7 +31,7 @@ pub(super) struct Comparison {
     pub further_conflicts: u64,
 }
 
-/// A number of documents, and the first of their names.
+/// A count of documents for the report of a partition, with the first few names as examples.
 #[derive(Debug, Default)]
 pub(super) struct Sample {
     pub count: u64,

@@ -1,4 +1,5 @@
-//! Tracks the members that are away, and those that came back a moment ago.
+//! Tracks the members that this node has lost contact with (*away*), and those that have just come back, so that it can
+//! report the network partition once it is over.
 //!
 //! A member is away once the failure detector reports it as down. Its absence counts from its last message, and ends
 //! with its next heartbeat. Memory is bounded by the number of linked members and by [`CHANGED_MAX`].
@@ -31,7 +32,8 @@ pub const AGAIN_MS: u64 = 1_000;
 /// The maximum number of conflicts to remember for the report. Each takes 200 bytes, so together they take 1 MB.
 pub const FOUND_MAX: usize = 4_096;
 
-/// Tracks lost contact with members, for the reports of partitions.
+/// Tracks network partitions as this node sees them: which members are unreachable, which have come back, and what each
+/// side changed meanwhile. The node writes its report of a partition from this.
 #[derive(Debug, Default)]
 pub struct Cuts {
     pub(super) away: BTreeMap<NodeId, Away>,
@@ -50,7 +52,7 @@ pub struct Cuts {
     pub(super) not_before_ms: u64,
 }
 
-/// The reports only read.
+/// The fields of the replica that the tracking of partitions borrows for one call. All of them are read-only.
 pub(in crate::engine) struct Context<'a> {
     pub now: Now,
     pub documents: Documents<'a>,
@@ -58,7 +60,8 @@ pub(in crate::engine) struct Context<'a> {
     pub acceptor: &'a Acceptor,
 }
 
-/// A conflict, as it was when this node found it.
+/// A conflict that this node found after a partition healed. It is remembered for the report of the partition, because
+/// the conflict may be resolved before the report is written.
 #[derive(Debug)]
 pub(super) struct Found {
     pub reference: ConflictRef,
@@ -66,7 +69,7 @@ pub(super) struct Found {
     pub documents: Vec<String>,
 }
 
-/// A member that cannot be reached.
+/// The record of a member that this node cannot reach now, for the later report of the partition.
 #[derive(Debug)]
 pub(super) struct Away {
     /// The time of its last message, ms.
@@ -84,7 +87,8 @@ pub(super) struct Away {
     pub changed: Changed,
 }
 
-/// A member that came back and is not in a report yet.
+/// The record of a member that was unreachable and has come back, until the partition is reported: when it was away,
+/// and which documents each side changed meanwhile.
 #[derive(Debug)]
 pub(super) struct Back {
     pub since_ms: u64,
@@ -105,7 +109,8 @@ pub(super) struct Back {
     pub changed: Changed,
 }
 
-/// Finds the documents that one side changed while a member was away. It can take several steps.
+/// A search in progress for the documents that one side of a partition changed while a member was unreachable. It can
+/// take several steps of the replica.
 #[derive(Debug)]
 pub(super) struct Search {
     pub node: NodeId,
@@ -113,6 +118,7 @@ pub(super) struct Search {
     pub walk: Walk,
 }
 
+/// A sorted set of document names.
 pub(super) type Names = BTreeSet<Arc<str>>;
 
 /// The documents that were changed during a partition.
@@ -124,7 +130,8 @@ pub(super) struct Changed {
     pub there: Names,
 }
 
-/// Names that are freed in slices. Each one costs a cache miss.
+/// Sets of document names that the report of a partition no longer needs. They are freed over several steps of the
+/// replica, because freeing each name costs a cache miss.
 #[derive(Debug, Default)]
 pub(super) struct Unneeded(Vec<btree_set::IntoIter<Arc<str>>>);
 

@@ -1,4 +1,4 @@
-//! Compares two members when they meet again after a partition.
+//! Finds out which documents each side of a network partition changed, when this node meets a lost member again.
 //!
 //! The first heartbeat on a new link reports everything that is on the peer's disk. The difference to this node's own
 //! clock shows the changes of both sides: the peer lacks dots of this side, and this node lacks dots of the other side.

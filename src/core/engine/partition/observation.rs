@@ -1,5 +1,5 @@
-//! The report of a partition by one node. Its document is `partitions/<begin>-<short id of the node>`. The document has
-//! one value, which is written once.
+//! An *observation* is one node's report of a network partition that has ended. It is stored in the replicated document
+//! `partitions/<begin>-<short id of the node>`, which has one value that is written once.
 
 pub use folkmoot_base::partitions::{ConflictRef, Lost, Moved};
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,8 @@ pub const NAMES_MAX: usize = 64;
 /// The maximum number of members in one report. No node has more neighbours than this.
 pub const MEMBERS_MAX: usize = 512;
 
-/// A partition as one node saw it. The size of every field is bounded.
+/// One node's report of a network partition that has ended: which members it lost and for how long, what each side
+/// changed, and which conflicts arose. The size of every field is bounded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observation {
     /// The node that reports. All members are named by their node ids.

@@ -1,4 +1,4 @@
-//! A voter's promises and accepted values, for each register.
+//! The Paxos acceptor: a voter's promises and accepted values, for each register.
 //!
 //! A voter may send an answer only after the promise or the accepted value is on its disk. If a voter forgets a
 //! promise, two majorities can decide differently. The model in `tests/ballots` shows how.
@@ -16,6 +16,7 @@ use super::request::GUARD;
 /// The encoded value of a register. The encoding depends on the kind of register.
 pub type Value = Vec<u8>;
 
+/// A value that a voter has accepted for a register, with the ballot that proposed it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Accepted {
     pub ballot: Ballot,
@@ -40,6 +41,7 @@ impl Question {
     }
 }
 
+/// A voter's answer to a [`Question`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Answer {
     Promised {
@@ -56,7 +58,8 @@ pub enum Answer {
     },
 }
 
-/// A voter's record of one register.
+/// What a Paxos acceptor stores for one register: the highest ballot that it has promised, and the value that it
+/// accepted last.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct RegisterRecord {
     pub promised: Ballot,
@@ -70,6 +73,8 @@ impl RegisterRecord {
     }
 }
 
+/// The Paxos acceptor of one voter. It holds a [`RegisterRecord`] for each register, and answers the questions of
+/// proposers.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Acceptor {
     /// The latest version of the voters that this acceptor knows. It refuses questions that name an older one.

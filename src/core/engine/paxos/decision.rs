@@ -1,4 +1,5 @@
-//! A change of decided fields, as a program requests it.
+//! A request to change *decided fields*, in the form in which a program makes it, and the checks of its input. Decided
+//! fields have the type `quorum`: they change by consensus among the voters, and not by merging.
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use crate::document::PlanError;
 use crate::document::address::has_dot_segment;
 use crate::document::schema::{Schema, check_field_name};
 
-/// A change of fields of one document. All fields must have the type `quorum`. The change is applied completely or not
-/// at all.
+/// A conditional write (compare-and-set) to fields of one document, which a majority of the voters decides. All fields
+/// must have the type `quorum`. The change is applied completely or not at all.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Decision {
     /// Write only if these fields have these values. `None` means that the field must have no value.
@@ -29,7 +30,7 @@ pub struct Decision {
     pub release: bool,
 }
 
-/// An acquisition of the document's lock.
+/// The part of a [`Decision`] that acquires the document's lock, in the same atomic step as the write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Take {
     /// The name of the client that wants the lock.

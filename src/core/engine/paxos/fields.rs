@@ -16,7 +16,8 @@ use crate::document::decided::all_published;
 /// The number of recent writes that a register remembers, so that a repeated request is applied only once.
 pub const RECENT_MAX: usize = 16;
 
-/// A value in its canonical form, or `None` for no value.
+/// The value of a decided field in its canonical encoding, so that equal values have equal bytes. `None` if the field
+/// has no value.
 pub type FieldValue = Option<Vec<u8>>;
 
 /// The fields of a document that a quorum decides.
@@ -29,7 +30,7 @@ pub struct Fields {
     recent: VecDeque<(RequestId, u64)>,
 }
 
-/// A value, and the version that set it.
+/// The value of one decided field, with the version of the write that set it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Decided {
     pub version: u64,

@@ -16,7 +16,8 @@ const HAS_WRITES: u8 = 2;
 /// Added to the first byte if the handover is incomplete. So this fits even into a full register.
 const IS_INCOMPLETE: u8 = 4;
 
-/// The contents of a document's register at the voters.
+/// The value of a document's consensus register, as the voters store it: the document's lock, and the fields that only
+/// a quorum can change.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Guard {
     /// The state of a lock: its holder, its fencing token and its queue.
@@ -27,7 +28,8 @@ pub struct Guard {
     pub writer: Option<NodeId>,
 }
 
-/// A newer version of this program wrote the value. A node that cannot read it must not change it.
+/// The error for a register whose value cannot be decoded, because a newer version of this program wrote it. A node
+/// that cannot read the value must not change it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Unreadable;
 

@@ -1,4 +1,6 @@
-//! The writes that a lock passes from holder to holder: release consistency (Gharachorloo et al., 1990).
+//! Lets the next holder of a lock see what the earlier holders wrote. Ordinary writes spread by gossip, and could
+//! arrive later than the lock. So the lock's register names these writes in a session token, the *handover*, and the
+//! node of the next holder waits for them. This is release consistency (Gharachorloo et al., 1990).
 
 use folkmoot_base::session::{Entry, SessionToken};
 
@@ -6,7 +8,8 @@ use super::Guard;
 use super::lock::{LockChange, LockVerdict};
 use super::message::VALUE_MAX;
 
-/// What the earlier holders of a lock have written.
+/// Names the writes that the earlier holders of a lock have made. It is stored with the lock, so that the next holder
+/// can wait until its own node has these writes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Handover {
     /// The node of the next holder waits for these writes.
@@ -15,17 +18,19 @@ pub struct Handover {
     pub is_incomplete: bool,
 }
 
-/// The part of a request that concerns the [`Handover`]. A request for the lock has an empty one.
+/// The update of a lock's [`Handover`] that comes with a renewal or a release, and by which the holder reports its
+/// writes. A request that acquires the lock has an empty one.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct HandoverChange {
     /// The writes that the proposer last saw in the register. Any others stay there.
     pub replaces: SessionToken,
-    /// Takes their place.
+    /// The handover that takes the place of `replaces`.
     pub next: Handover,
 }
 
 impl HandoverChange {
-    /// Applies both changes. Only the current holder can change the writes.
+    /// Applies this update of the handover, and then the change of the lock. Only the current holder can change the
+    /// writes.
     pub(super) fn apply(&self, change: &LockChange, guard: &mut Guard) -> LockVerdict {
         let lock = &mut guard.lock;
         let Some(held) = &lock.held else { return change.apply(lock) };

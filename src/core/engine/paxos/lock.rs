@@ -21,10 +21,9 @@ use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 pub const NAME_MAX: usize = COLLECTION_BYTES_MAX + 1 + ID_BYTES_MAX;
 /// The maximum length of a holder's name, in bytes.
 pub const HOLDER_MAX: usize = 256;
-/// The shortest and the longest allowed lease, in ms. A shorter lease would end at every brief network delay. A longer
-/// one would block the lock for too long after its holder died.
+/// The shortest allowed lease, in ms. A shorter lease would end at every brief network delay.
 pub const LEASE_MS_MIN: u64 = 100;
-/// The longest lease: one day.
+/// The longest allowed lease, in ms: one day. A longer one would block the lock for too long after its holder died.
 pub const LEASE_MS_MAX: u64 = 24 * 3_600_000;
 /// The maximum number of requests that can wait for one lock.
 pub const WAITERS_MAX: usize = 64;
@@ -49,7 +48,8 @@ pub struct Lock {
     pub waiters: Vec<Waiter>,
     /// All new tokens are above this number. See [`Voters::floor`](super::Voters::floor).
     pub floor: u64,
-    /// What the earlier holders have written. [`Guard`](super::Guard) encodes it, because version 0.3 has no such field.
+    /// What the earlier holders have written. [`Guard`](super::Guard) encodes it, because version 0.3 has no such
+    /// field.
     #[serde(skip)]
     pub handover: Handover,
 }
@@ -80,8 +80,9 @@ pub struct Waiter {
     pub lease_ms: u64,
 }
 
-/// Identifies a grant whose lease ended without a renewal. The token alone is not enough: before a decision, voters may
-/// accept two requests with the same token.
+/// Identifies a grant of a lock whose lease ended without a renewal. A request needs it to take the lock over, and
+/// fails if the lock was renewed or passed on in the meantime. The fencing token alone is not enough: before a
+/// decision, voters may accept two requests with the same token.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Expired {
     /// The request that got the lock.
@@ -258,7 +259,8 @@ impl LockChange {
     }
 }
 
-/// Remembers when this process first read each lock in its present state. After a restart, all timers start again.
+/// Times the leases of locks on this process's monotonic clock, to tell when a lock may be taken from its holder. It
+/// remembers when this process first read each lock in its present state. After a restart, all timers start again.
 #[derive(Debug, Default)]
 pub struct Watch {
     watched: BTreeMap<String, WatchedLock>,

@@ -1,5 +1,5 @@
-//! Messages between nodes. A vote counts for the node that the connection authenticates. Node ids inside a message do
-//! not matter.
+//! The messages of the consensus protocol, and their size limits. A vote counts for the node that the connection
+//! authenticates. Node ids inside a message do not matter.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,8 @@ pub const NOMINATION_MAX: usize = 16 << 10;
 /// The maximum number of register names in one message.
 pub const LISTED_MAX: usize = 256;
 
+/// A message of the consensus protocol: a Paxos question or answer, or a step in changing the voters, voting on a
+/// conflict, freeing registers, or reading them for a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BallotMessage {
     /// The voters, as the sender knows them.
@@ -169,10 +171,11 @@ impl BallotMessage {
     }
 }
 
-/// An answer, and the node that waits for it.
+/// A voter's answer that may be sent only after the next commit is on the disk, with the node to send it to.
 pub type Due = (NodeId, BallotMessage);
 
-/// An idle register at one voter.
+/// Names a register that is unused (*idle*) at one voter, and could be freed. The voters exchange these entries, and
+/// free a register only if all of them agree.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Idle {
     pub register: String,
@@ -182,8 +185,10 @@ pub struct Idle {
     pub(in crate::engine) value: Option<u128>,
 }
 
-/// The last report of a node: the number of its own ops that are durable. Reports from its earlier starts are not
-/// needed. A disk that was rolled back to an earlier start lacks all ops in the last report.
+/// A node's last report of how much is durable on its disk: the number of its own ops, or of its commits with votes.
+/// Peers keep the report and send it back, so that the node notices if its disk was rolled back, and stops voting.
+/// Reports from its earlier incarnations are not needed, because a disk that was rolled back to one of them lacks all
+/// ops in the last report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurabilityEvidence {
     /// The id of the node's acceptor store at that time.
@@ -194,7 +199,9 @@ pub struct DurabilityEvidence {
     pub seq: u64,
 }
 
-/// What a voter remembers about the registers that it has freed.
+/// What a voter remembers about the registers that it has garbage-collected (*freed*). Their last decided values remain
+/// only in the documents, so a node may rebuild such a register from its document only if the node has all ops of
+/// `clock`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Freed {
     /// The version of the voters after the last recovery, or 0. A recovery starts the clock again, because some ops of

@@ -1,4 +1,4 @@
-//! An attempt to change a register, from the first question to the decision.
+//! The Paxos proposer: one attempt to change a register, from the first question to the decision.
 //!
 //! The proposer asks a majority for their accepted values, applies its change to the latest one, and asks a majority to
 //! accept the result. If its last decision brought a promise for the next ballot, it skips the first question.
@@ -8,13 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::acceptor::Value;
 use super::{Accepted, Answer, Ballot, Question, Voter, Voters};
 
-/// A change of a register, as a function of its value. A later ballot may apply it again to another value.
+/// A change of a consensus register, as a function from its current value to the new one. If an attempt fails, a later
+/// ballot may apply the change again to another value.
 pub trait Change {
     type Verdict;
 
     fn apply(&self, current: Option<&[u8]>) -> Applied<Self::Verdict>;
 }
 
+/// The result of a [`Change`]: the value to write, if any, and the verdict for the caller.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Applied<V> {
     Write(Value, V),
@@ -22,7 +24,8 @@ pub enum Applied<V> {
     Keep(V),
 }
 
-/// An unused ballot that a quorum promised to this proposer. The promise also holds the value of the register.
+/// A ballot that a quorum has promised to this proposer, and that the proposer has not used yet, with the current value
+/// of the register. It lets the next change skip the `Prepare` phase, and so saves a round trip.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Promise {
     pub ballot: Ballot,
@@ -31,6 +34,7 @@ pub struct Promise {
     pub version: u64,
 }
 
+/// What the proposer must do after a voter's answer.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Step<V> {
     Wait,
@@ -51,6 +55,8 @@ pub enum Step<V> {
     },
 }
 
+/// One attempt of a Paxos proposer to change a register, with one ballot. It collects the answers of the voters through
+/// the phases `Prepare` and `Accept`.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Proposal<C: Change> {
     pub change: C,

@@ -1,4 +1,5 @@
-//! The kinds of requests to the voters.
+//! The requests that a node can have the voters decide, and their replies. A request changes a lock, the decided fields
+//! of a document, or the set of voters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ pub const VOTERS: &str = "voters";
 /// The prefix of the name of a document's register. The register holds the document's lock and its decided fields.
 pub const GUARD: &str = "guard/";
 
+/// A change of one register, which a majority of the voters must decide.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum QuorumRequest {
     Lock(LockChange),
@@ -25,7 +27,7 @@ pub enum QuorumRequest {
     Again,
 }
 
-/// The result of a request.
+/// The reply to a request that a majority of the voters has answered.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum QuorumReply {
     Lock(LockVerdict),
@@ -41,6 +43,7 @@ pub enum QuorumReply {
     Behind,
 }
 
+/// A change of the register that holds the set of voters.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum VotersChange {
     /// Begin to replace the voters with `set`. This does nothing if the current voters are no longer `from`.
@@ -73,7 +76,9 @@ impl Change for VotersChange {
     }
 }
 
-/// A request, with the data that it needs if the voters have freed the register.
+/// A request to the voters, in the form in which a proposer applies it to a register. The voters may have
+/// garbage-collected (*freed*) the register, so the request comes with the data to rebuild it: a lower bound for new
+/// fencing tokens, and the decided fields from this node's copy of the document.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PreparedRequest {
     pub request: QuorumRequest,
@@ -158,10 +163,11 @@ impl<V> Applied<V> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct QuorumRequestId(pub u64);
 
-/// The result of one request.
+/// The reply to one request to the voters, or the reason why there was no decision.
 pub type QuorumResult = Result<QuorumReply, QuorumError>;
 
-/// The accepted values of registers, by name.
+/// The value that was accepted for each consensus register, by the register's name. A checkpoint saves the locks and
+/// the decided fields in this form.
 pub type Registers = BTreeMap<String, Accepted>;
 
 #[cfg(test)]

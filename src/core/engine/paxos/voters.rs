@@ -1,4 +1,4 @@
-//! The voters: the nodes that make decisions.
+//! The voters: the nodes that take part in consensus, and the rules for changing that set.
 //!
 //! The voters are a versioned set. A change goes through a joint version, in which a decision needs a majority of the
 //! old set and a majority of the new set (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm",
@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::clock::NodeId;
 use crate::clock::id::{parse_error, parse_hex, write_hex};
 
-/// The id of an acceptor's store. A new store gets a new id.
+/// The id of the storage in which a voter keeps its Paxos promises. A new store gets a new id, so that a node that has
+/// lost its promises cannot pass for the voter that made them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StoreId(pub [u8; 16]);
 
@@ -41,8 +42,8 @@ impl fmt::Debug for StoreId {
     }
 }
 
-/// A node and its store. A store that was rebuilt, restored or copied forgot its promises. With a new store, the node
-/// is a new voter, and the others must admit it.
+/// The identity of a voter: a node, and the store that holds its promises. A store that was rebuilt, restored or copied
+/// may have forgotten promises. So with a new store, the node is a new voter, and the others must admit it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Voter {
     /// The id of the node.
@@ -51,7 +52,8 @@ pub struct Voter {
     pub store: StoreId,
 }
 
-/// The voters at one version.
+/// The set of nodes that vote in consensus, with the version of this configuration. During a change, it holds both the
+/// old and the new set (joint consensus).
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Voters {
     /// Starts at 1. A later version always wins.

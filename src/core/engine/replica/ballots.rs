@@ -1,4 +1,5 @@
-//! Drives the consensus: passes in events, and carries out the [`Action`]s.
+//! Connects the replica to the consensus (Paxos), which decides locks and quorum fields. The replica passes requests,
+//! messages and timeouts to the consensus, and carries out the [`Action`]s that it returns.
 
 use super::lend;
 use crate::clock::NodeId;

@@ -1,4 +1,5 @@
-//! Passes changed documents to the parts that depend on them.
+//! Reacts to changed documents. The replica passes them to the parts that derive their state from documents, such as
+//! the membership, the schemas and the conflict detection, and then reports them in an event.
 
 use std::sync::Arc;
 

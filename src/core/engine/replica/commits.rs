@@ -1,4 +1,5 @@
-//! Gathers the rows of all parts for a commit, and tells the parts when it is durable.
+//! The replica's side of a commit, which makes all changes so far durable. The replica gathers the rows that its parts
+//! need to store, starts the write to the disk, and tells the parts when it is durable.
 
 use super::lend;
 use crate::clock::Clock;

@@ -1,7 +1,8 @@
-//! The context of each part: the fields that it may read and change.
+//! The macro `lend!`, which builds the *context* for a call to one part of the replica: borrows of the replica's fields
+//! that this part may read or change.
 //!
-//! A method would borrow the whole replica, and the part could then not be borrowed beside its context. So this is a
-//! macro, which borrows single fields.
+//! A method would borrow the whole replica, so the part itself could not be borrowed at the same time as its context. A
+//! macro can borrow single fields.
 
 /// `lend!(kind, owner)` is a view, and `lend!(kind, owner, now)` is the context of a part.
 macro_rules! lend {

@@ -1,4 +1,5 @@
-//! Routes the events and the messages of links.
+//! The replica's handling of the network. It reacts to links that open or close, routes each message from a peer to the
+//! part that handles it, and runs the rounds of heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,7 +58,7 @@ impl Replica {
         &self.sync
     }
 
-    /// Partitions that this node has not reported yet.
+    /// The tracker of the network partitions that this node has not reported yet.
     pub fn cuts(&self) -> &Cuts {
         &self.cuts
     }

@@ -1,5 +1,6 @@
-//! The writes that a node makes by itself on a tick. They record escalations, results of votes, signed heads of the
-//! audit, the acceptor's store id, the opening of the gate, absent members, and reports of partitions.
+//! The housekeeping writes that a node makes on a tick, without a request from a client. They record escalated
+//! conflicts, the results of votes on conflicts, signed heads of the audit log, the id of the node's consensus store,
+//! the opening of the feature gate, absent members, and reports of partitions.
 
 use std::sync::Arc;
 
@@ -15,14 +16,16 @@ use crate::engine::partition::documents_of_report;
 use crate::engine::write::WriteError;
 use crate::engine::{Awaited, Event, Now, Replica};
 
-/// A write that a node makes by itself. Each is one transaction.
+/// A housekeeping write that a node makes without a request from a client. Each is one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OwnWrite {
     /// Escalates the conflicts with these ids.
     Escalations(Vec<String>),
+    /// Publishes the signed head of this node's audit log in its member document.
     SignedHead,
     /// Records the outcome of the vote on the conflict with this id.
     Vote(String),
+    /// Records the new id of the acceptor's store in this node's member document.
     Store,
     /// Records that the gate is open up to this level.
     Gate(u64),

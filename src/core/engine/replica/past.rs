@@ -1,4 +1,5 @@
-//! Connects the replica to the [`archive`](crate::history::archive), to checkpoints and to the audit.
+//! The replica's interface to the records of its past: the [`archive`](crate::history::archive) of old ops, checkpoints
+//! (backups of the whole state), and the audit log.
 
 use std::sync::Arc;
 
@@ -43,7 +44,7 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Describes the committed state for the archive.
+    /// Describes the committed state for the archive: its clock, its replicas, and the fields that have no history.
     pub fn live(&self) -> Live {
         let flaws = [
             (Mutant::AnyBase, Flaw::AnyBase),

@@ -1,7 +1,9 @@
-//! Starts a replica from a checkpoint.
+//! Restores a lost cluster from a checkpoint (a backup of the whole state), by starting the first replica of a new
+//! cluster from it.
 //!
-//! The new cluster begins without registers, as if the voters had freed all of them. So every lock is free, tokens
-//! start above the floor of the new epoch, and the next decision on a document starts from the fields in the document.
+//! The new cluster begins without consensus registers, as if the voters had freed all of them. So every lock is free,
+//! fencing tokens start above the floor of the new epoch, and the next decision on a document starts from the fields in
+//! the document.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -25,7 +27,8 @@ use crate::engine::paxos::{Accepted, Fields, Guard, Voters};
 use crate::engine::write::WriteError;
 use crate::engine::{Awaited, Config, Loaded, Now, Replica};
 
-/// The documents of a checkpoint, as a node with the checkpoint's schemas and policies reads them.
+/// A read-only view of the documents in a checkpoint, as a node with the checkpoint's schemas and policies would show
+/// them.
 #[derive(Debug)]
 pub struct Contents(Replica);
 

@@ -1,5 +1,6 @@
-//! The writes of clients, and the writes of an [expiry](crate::document::expiry). The caller decides when a document
-//! has expired. The same holds for the end of [leftovers](crate::document::leftovers).
+//! The replica's methods for local writes: the transactions of clients, and the clean-up writes that delete
+//! [expired](crate::document::expiry) documents or free [leftovers](crate::document::leftovers) (edits that lost
+//! against a concurrent deletion). The caller decides when such a clean-up is due.
 
 use super::lend;
 use crate::clock::{Clock, HybridTime};

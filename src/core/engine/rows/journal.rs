@@ -1,4 +1,5 @@
-//! The changes in a record of the log. The [`Journal`] collects them between two commits.
+//! The contents of a record of the write-ahead log. Each commit writes one record, which lists the changes since the
+//! previous commit. The [`Journal`] collects these changes, and encodes them as follows:
 //!
 //! ```text
 //! 1 replica   id 48
@@ -18,7 +19,7 @@ use crate::document::CellKey;
 use crate::document::batch::check_name;
 use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer};
 
-/// A change of the replica's durable data.
+/// One change of the replica's durable data, as the write-ahead log records it.
 #[derive(Debug)]
 pub enum Change<'a> {
     /// A replica got the next slot.
@@ -147,8 +148,8 @@ fn decode_clock(bytes: &[u8]) -> Result<Clock, DecodeError> {
     Ok(clock)
 }
 
-/// A signed batch with full replica ids, so that it can be read without the replica table. The format is: version,
-/// first, count, signature, ops.
+/// A signed batch of ops that names replicas by their full ids instead of this node's slots, so that it can be read
+/// without the replica table. The format is: version, first, count, signature, ops.
 #[derive(Debug, Clone, Copy)]
 pub struct PortableBatch<'a> {
     pub first: u64,
@@ -189,8 +190,9 @@ impl<'a> PortableBatch<'a> {
     }
 }
 
-/// The record of the next commit. If the record grows too large, the journal drops it and stops. The next commit then
-/// writes directly to the store. The default journal is stopped.
+/// Buffers the changes since the last commit, which become the next record of the write-ahead log. If the record grows
+/// too large, the journal drops it and stops recording. The next commit then skips the log, and writes directly to the
+/// store. The default journal is stopped.
 #[derive(Debug, Default)]
 pub struct Journal {
     record: Option<Writer>,

@@ -1,4 +1,4 @@
-//! The rows of a store, and their keys.
+//! The layout of a node's key-value store on disk: which rows each of its trees has, and how their keys are built.
 //!
 //! | tree | key | value |
 //! |---|---|---|
@@ -29,8 +29,8 @@ pub const CLUSTER: &[u8] = b"cluster";
 pub const POSITION: &[u8] = b"log";
 /// The id of the checkpoint from which the store was restored is stored under this key in `meta`.
 pub(in crate::engine) const RESTORED: &[u8] = b"restored";
-/// The key of the row that tells whether the store has the data of its cluster. It changes in the commit that brings
-/// it.
+/// The key of the row that tells whether the store has the data of its cluster. The row changes in the same commit that
+/// stores this data.
 pub(in crate::engine) const HAS_DATA: &[u8] = b"has-data";
 /// The key prefix of the rows that store `Fences::wrote`.
 pub(in crate::engine) const WROTE: &[u8] = b"wrote/";

@@ -28,7 +28,9 @@ const HEADER_NUMBER: u64 = 0;
 /// The search for a flipped bit takes 4,096 hashes for each sector. So it covers only this many sectors of a file.
 const SEARCHED_SECTORS_MAX: usize = 16;
 
-/// Names the store that owns a file. Each flush saves the header of the next file in the store.
+/// The header of a file of the write-ahead log. It names the store that the file belongs to, so that a start never
+/// replays the log of another store. Each flush saves the header of the next file in the store, which tells a start
+/// where the replay begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
     /// A random id. A rebuilt store gets a new one.
@@ -190,7 +192,8 @@ pub fn intact_start(file: &[u8]) -> Vec<u8> {
     file
 }
 
-/// The readable contents of one file.
+/// The result of reading one file of the write-ahead log: its header, its complete records, and any damage or torn
+/// write.
 #[derive(Debug, Default)]
 pub struct Contents<'a> {
     pub header: Option<Header>,

@@ -1,4 +1,5 @@
-//! What a replica stores, as plain types and bytes. [`disk`](super::disk) decides when it is written.
+//! The formats of a replica's durable data: the key-value rows of its store, and the records of its write-ahead log.
+//! These are plain types and bytes. [`disk`](super::disk) decides when they are written.
 //!
 //! | | |
 //! |---|---|

@@ -8,7 +8,8 @@ use super::keys::page_key;
 use super::log::Append;
 use crate::document::page::Page;
 
-/// A write to the disk. At most one append and one flush run at the same time.
+/// A write that the replica asks its disk for: an append to the write-ahead log, or a flush to the store. At most one
+/// of each runs at the same time.
 #[derive(Clone, Debug)]
 pub enum DiskWrite {
     /// Append a record to the log, and sync it.
@@ -17,7 +18,8 @@ pub enum DiskWrite {
     Flush(Arc<Flush>),
 }
 
-/// All changes since the previous flush.
+/// One atomic write to the store, with all rows that have changed since the previous flush. Afterwards, a start no
+/// longer needs the records of the write-ahead log that had these changes.
 #[derive(Debug, Default)]
 pub struct Flush {
     pub(in crate::engine) rows: WriteBatch,
@@ -25,7 +27,8 @@ pub struct Flush {
     pub(in crate::engine) pages: Vec<(Arc<str>, Page)>,
     /// True if this flush is also a commit. It then contains changes that are not in the log.
     pub is_commit: bool,
-    /// The record of this commit, for the archive. It has no batches if they exceeded the limit.
+    /// The log record of this commit, from which the archive of past ops takes its batches. It has no batches if they
+    /// exceeded the size limit of a record.
     pub record: Vec<u8>,
     /// After the flush, delete the log files whose names are below this number.
     pub keep_from: u64,
@@ -46,7 +49,7 @@ impl Flush {
     }
 }
 
-/// A row of a flush.
+/// A borrowed key-value row of a [`Flush`]: either a plain write, or a changed page of a document.
 #[derive(Clone, Copy, Debug)]
 pub enum RowRef<'a> {
     Write(&'a StoreWrite),
@@ -142,7 +145,7 @@ impl Tree {
     }
 }
 
-/// A change of one key.
+/// A write or a removal of one key in a tree of the store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreWrite {
     pub tree: Tree,

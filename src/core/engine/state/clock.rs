@@ -1,10 +1,12 @@
-//! The clock of the state. Its fields are private to this file, and only three methods move it:
+//! The version vector of the state, which says which ops the documents include. Its fields are private to this file,
+//! and only three methods move it:
 //!
 //! - [`State::advance_clock`], after the ops of a batch (rule R1),
 //! - [`State::join_clock`], after the cells of a catch-up (rule R2),
 //! - `restore_clock`, when a start reads the store and the log.
 //!
-//! The digest of the clock and the order in which its rows changed both follow the changes, and never visit all rows.
+//! This file also keeps a digest of the clock, and the order in which its rows (one for each replica) last changed.
+//! Both are updated incrementally, because an old cluster has too many rows to visit them all.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +19,11 @@ use crate::engine::fingerprint;
 use crate::engine::message::ClockEntry;
 use crate::engine::rows::journal::{Change, PortableBatch};
 
-/// The seq and the hash at the end of a replica's chain of batches.
+/// The end of a replica's hash chain of signed batches: the seq of the last op, and the hash of the last batch.
 type Head = (u64, [u8; 32]);
 
-/// What the state knows about each replica.
+/// The state's version vector, with the data that is kept for each replica in it: the end of the replica's chain of
+/// batches, its part of the clock's digest, and how recently its seq has changed.
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     clock: Clock,
@@ -30,7 +33,8 @@ pub(super) struct Rows {
     recency: Recency,
 }
 
-/// Computes the digest of a clock from its difference to a known one.
+/// Computes the digest (an additive hash) of a version vector without visiting all its rows. It caches one clock with
+/// its digest, and adjusts that digest for the rows in which another clock differs.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct ClockDigests {
     replica_hashes: Vec<u64>,
@@ -39,8 +43,12 @@ pub(in crate::engine) struct ClockDigests {
     digest: u128,
 }
 
-/// The *recency* of a row is the size of the replica table at the row's last change, or 0 for an empty row. A row that
-/// has only appeared counts as being as old as its slot.
+/// Orders the rows of the version vector by their last change, so that the replicas that wrote recently can be listed
+/// without visiting all the old ones.
+///
+/// The size of the replica table serves as the time, because it only grows. So the *recency* of a row is the size of
+/// the table at the row's last change, or 0 for an empty row. A row that has appeared, and has not changed since,
+/// counts as being as old as its slot.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Recency {
     by_slot: Vec<u32>,

@@ -22,7 +22,9 @@ use crate::engine::fingerprint::{self, Shards};
 use crate::engine::message::chunk::StagedCell;
 use crate::engine::rows::journal::Change;
 
-/// Selects the entries to compare. The clock `meet` must cover them. If `shards` is set, they must be in these shards.
+/// The part of the state that two nodes compare entry by entry, in a catch-up or a repair. An entry belongs to it if
+/// `meet`, the minimum of the clocks of both nodes, covers the entry. If `shards` is set, its document must also be in
+/// one of these shards.
 #[derive(Clone, Debug)]
 pub struct Scope {
     /// The salt for the hashes of the entries. Each session has its own salt.
@@ -33,7 +35,8 @@ pub struct Scope {
     pub shards: Option<Shards>,
 }
 
-/// The entries to keep when a repair finds that two states have diverged.
+/// Says whose entries a repair keeps, when this node and a peer (the *sender*) have applied the same ops but hold
+/// different data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repair {
     /// Keep the sender's entries. This node asked other nodes, and most of them agree with the sender.

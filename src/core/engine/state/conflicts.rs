@@ -1,5 +1,6 @@
-//! Tracks the documents with competing values, and the documents that must be checked. To *check* a document means to
-//! find and resolve its conflicts.
+//! The state's bookkeeping for conflict detection. It tracks which documents have *siblings* (concurrent values of one
+//! register), and which documents must be checked again after a change. To *check* a document means to find and resolve
+//! its conflicts.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use crate::document::kinds::{KindRelation, kind_relation};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellKey, CellRef, Document, path};
 
-/// A value of a register that had several values at once.
+/// A value that has just become a sibling: one of several concurrent values of a register. The state reports a copy of
+/// it, so that the ledger of overruled values can record it even if a later write replaces it.
 #[derive(Clone, Debug)]
 pub(in crate::engine) struct NewSibling {
     pub document: Arc<str>,
@@ -41,7 +43,8 @@ impl NewSibling {
     }
 }
 
-/// The state of one document's conflicts. It is packed, because each document has one.
+/// What the state tracks about one document for conflict detection: how many of its registers have concurrent values,
+/// and whether the result of its last check is still valid. It is packed, because each document has one.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C, packed)]
 pub(super) struct ConflictState {
@@ -72,8 +75,8 @@ impl State {
         self.count_contested(at, had && !is_unanimous(old), has && !is_unanimous(new));
         if has && competes(new) {
             let stored = &self.stored[at as usize];
-            // Entries that had siblings before are listed already.
-            // A version of a JSON value is listed only if the merge lacks a part of it. Each new one can change that.
+            // Entries that had siblings before are listed already. JSON values are the exception: a version is listed
+            // only if the merged value lacks a part of it, and each new version can change that.
             let had = had && competes(old) && kind != FieldKind::Json;
             let is_noted = |dot: Dot| had && old.entries().any(|entry| entry.dot == dot);
             let siblings = new.entries().filter(|entry| !is_noted(entry.dot)).filter_map(|entry| {
@@ -162,7 +165,7 @@ impl State {
         }
     }
 
-    /// Notes that a cell of the document changed, so its last check is outdated.
+    /// Notes that a cell of the document changed, so its last check for conflicts is outdated.
     pub(super) fn queue_for_detection(&mut self, at: u32) {
         let conflict = self.stored[at as usize].conflict;
         if (conflict.contested > 0 || conflict.is(CHECKED)) && !conflict.is(STALE) {
@@ -180,8 +183,8 @@ impl State {
         }
     }
 
-    /// The replayed changes were reported before the restart, and the ledger has recorded the conflicts that ended. So
-    /// only the values that still compete stay in the feed.
+    /// Cleans the feed after the replay of the log. The replayed changes were reported before the restart, and the
+    /// ledger has recorded the conflicts that ended. So only the values that still compete stay in the feed.
     pub(in crate::engine) fn finish_replay(&mut self) {
         let mut feed = std::mem::take(&mut self.feed);
         for change in feed.read(&mut 0) {

@@ -1,4 +1,5 @@
-//! The feed of changes. The state adds to it, and knows none of its readers.
+//! The change feed: an in-memory queue of the documents that have changed. The state appends to it, and knows none of
+//! its readers, such as conflict detection, the indexes and the checkpoints.
 //!
 //! A *position* is the number of changes so far. Each reader keeps its own, and the replica drops what all have read.
 //! So the feed rarely holds more than the changes of one step.
@@ -10,26 +11,28 @@ use super::NewSibling;
 /// A start or a catch-up can change millions of documents. Afterwards, the feed shrinks to this capacity.
 const CAPACITY_KEPT: usize = 1_024;
 
-/// What happened to one document. Changes of the same document that follow each other share an entry.
+/// An entry of the change feed, which names a document and says in which ways it has changed. Consecutive changes of
+/// the same document share an entry.
 #[derive(Debug)]
 pub(in crate::engine) struct Changed {
     pub name: Arc<str>,
     /// See [`State::numbered`](super::State::numbered).
     pub number: u32,
-    /// Watchers must be told.
+    /// True if watchers must be told of the change.
     pub is_news: bool,
     /// Readers may see other values, because a cell or the resolution of a conflict has changed.
     pub has_new_values: bool,
-    /// The result of its last check for conflicts no longer holds.
+    /// True if the result of the document's last check for conflicts no longer holds.
     pub is_stale: bool,
-    /// It has left the state.
+    /// True if the document was dropped from the state, because it has no cells left.
     pub is_gone: bool,
-    /// Set if its pages have changed: the position after their previous change, or 0.
+    /// Set if the document's pages have changed. It holds the position of the feed after their previous change, or 0.
     pub pages_since: Option<u64>,
     pub competition: Option<Box<Competition>>,
 }
 
-/// The values of a document that compete with others.
+/// The part of a feed entry that conflict detection reads: the concurrent values that a change has left in the
+/// document. They may have to be recorded in the ledger of overruled values.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Competition {
     /// The entries that became siblings. An entry may be listed more than once.
@@ -40,12 +43,14 @@ pub(in crate::engine) struct Competition {
     pub has_mixed_types: bool,
 }
 
+/// The queue of changed documents. Each reader consumes it from a position of its own.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Feed {
     changes: Vec<Changed>,
-    /// The position before the first of them.
+    /// The position before the first entry of `changes`.
     start: u64,
-    /// The furthest position of a reader. It would miss an addition to an entry that it has read.
+    /// The furthest position that any reader has reached. The entries before it are never extended, because that reader
+    /// would miss the addition.
     read: u64,
     /// The number of changes that [`Feed::retain`] has looked at, and kept.
     retained: usize,

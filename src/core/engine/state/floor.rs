@@ -1,4 +1,6 @@
-//! Raises the collection floor. A list of the tombstones names the documents to visit.
+//! Garbage collection of tombstones. The *collection floor* is the version vector up to which tombstones may have been
+//! dropped, and raising it drops the tombstones that it then covers. The state lists its tombstones by dot, so only the
+//! documents that have one are visited.
 
 use std::collections::BTreeSet;
 

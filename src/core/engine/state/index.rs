@@ -14,10 +14,11 @@ use crate::engine::work::count_visits;
 
 /// The number of runs in a full block. The tests need several blocks.
 const BLOCK_RUNS: usize = if cfg!(test) { 8 } else { 512 };
-/// A replica keeps this many dead runs more than live ones.
+/// The blocks of a replica are compacted once its dead runs outnumber its live ones by more than this.
 const SLACK: usize = 1_024;
 
-/// Consecutive seqs that belong to one document.
+/// Consecutive sequence numbers of one replica whose ops all wrote to the same document, with a bit for each that says
+/// whether its entry still exists.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, packed(4))]
 struct Run {
@@ -57,6 +58,8 @@ impl Run {
     }
 }
 
+/// A part of one replica's runs, sorted by seq. It is the unit that a [`Walk`] shares with the index, and that a change
+/// copies.
 #[derive(Clone, Debug)]
 struct Block {
     /// The last seq of the last run. With this copy, a search reads only one block.
@@ -71,6 +74,7 @@ impl Block {
     }
 }
 
+/// The part of the index for one replica: which document each of its ops wrote to, sorted by seq.
 #[derive(Clone, Debug, Default)]
 struct Postings {
     blocks: Vec<Block>,
@@ -167,6 +171,8 @@ impl Postings {
     }
 }
 
+/// Maps the dot of each entry to the number of its document, so that a catch-up finds the documents that a peer lacks
+/// without visiting all others.
 #[derive(Clone, Debug, Default)]
 pub struct DotIndex {
     postings: Vec<Postings>,
@@ -234,7 +240,8 @@ impl DotIndex {
     }
 }
 
-/// Returns the document of each run in some blocks.
+/// An iterator over the numbers of the documents that may hold a dot between two version vectors. It reads a snapshot
+/// of the index's blocks, and returns a document once for each of its runs.
 #[derive(Debug)]
 pub struct Walk(Vec<(Arc<Vec<Run>>, Range<usize>)>);
 

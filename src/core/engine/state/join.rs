@@ -1,4 +1,5 @@
-//! Joins a peer's cells at the end of a catch-up.
+//! Merges the cells that a peer has sent into the state, at the end of a catch-up (one session of anti-entropy). This
+//! is the join of a state-based CRDT.
 
 use std::cmp::Ordering;
 

@@ -1,8 +1,10 @@
-//! Tracks the documents with cells that readers do not see, and that a sweep must free: the
-//! [leftovers] of a deletion, and the records of removed increments.
+//! Tracks the documents with hidden cells that a background sweep must free. There are two kinds of such cells. The
+//! [leftovers] of a deletion are edits that were concurrent with it, and so have survived it. The other kind records
+//! which increments the removal of a counter took away.
 //!
-//! A deletion removes one cell after the other. So a change only queues its document. The queue is *sifted* once, when
-//! the transaction or the catch-up is complete.
+//! A deletion removes one cell after the other, so a half-deleted document would seem to have leftovers. That is why a
+//! change only queues its document. The queued documents are examined (*sifted*) once, when the transaction or the
+//! catch-up is complete.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -15,16 +17,18 @@ use crate::document::decided::is_decided;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellRef, Document, leftovers};
 
-/// The time since which a document has had leftovers on this node.
+/// The time since which a document has had leftovers on this node. *Leftovers* are the hidden cells of edits that were
+/// concurrent with the document's deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deleted {
-    /// They were in the store at the start.
+    /// The leftovers were already in the store when the node started.
     BeforeStart,
     /// A time of the monotonic clock, in ms.
     At(u64),
 }
 
-/// The documents with cells that a sweep must free.
+/// The documents with hidden cells that a background sweep must free: edits that have survived a concurrent deletion,
+/// or records of the increments that were removed with a counter.
 #[derive(Debug, Default)]
 pub struct Leftovers {
     /// `None` if the document has only records of removed increments.
@@ -49,7 +53,8 @@ impl Leftovers {
         !self.unsifted.is_empty() || self.since(name).is_some()
     }
 
-    /// True if this change of a cell can give its document edits of a predecessor, or take them away.
+    /// True if this change of a cell can give its document leftovers (edits that were made for a deleted document of
+    /// the same name), or take them away.
     pub(super) fn may_change(&self, stored: &Stored, old: CellRef<'_>, new: CellRef<'_>) -> bool {
         if new.key == EXISTENCE_KEY {
             return old.has_value() && Creations::of(old) != Creations::of(new);

@@ -1,9 +1,11 @@
-//! The live state: the documents, a clock that covers all dots applied to them, and the data derived from both.
+//! The replicated data in this node's memory: the documents, a version vector (the *clock*) that covers the dots of all
+//! ops applied to them, and the indexes and digests derived from both.
 //!
-//! The main rule: *a dot that is in the clock and not in the store is dead.* Three functions change cells.
-//! [`State::apply`] applies a live op. `change_cell` changes a cell without an op, and logs the difference: catch-ups,
-//! repairs and the replay of the log use it. [`State::raise_floor`] drops old tombstones. All three end in `edit_cell`,
-//! which updates fingerprint, index and counts together with the entries, but logs nothing.
+//! The main rule: *if the clock covers a dot and no document has an entry with that dot, the entry was removed or
+//! replaced.* Three functions change cells. [`State::apply`] applies a live op. `change_cell` changes a cell without an
+//! op, and logs the difference: catch-ups, repairs and the replay of the log use it. [`State::raise_floor`] drops old
+//! tombstones. All three end in `edit_cell`, which updates fingerprint, index and counts together with the entries, but
+//! logs nothing.
 //!
 //! All fields are private. The `clock` moves only in three methods, and other parts learn of changes from the `feed`.
 //!
@@ -62,6 +64,7 @@ const DOCUMENT_BYTES: usize = size_of::<Stored>() + 100;
 /// The list of added dots keeps this capacity. A start or a catch-up can add millions.
 const ADDED_KEPT: usize = 1_024;
 
+/// A document as the state holds it, with its name and the facts that the state caches about it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stored {
     pub name: Arc<str>,
@@ -79,7 +82,7 @@ pub(super) struct Stored {
 
 const _: () = assert!(size_of::<Stored>() <= 64);
 
-/// The size of the state.
+/// The size of the state, as numbers of visible documents, cells, entries and tombstones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub documents: usize,
@@ -88,6 +91,8 @@ pub struct Counts {
     pub tombstones: usize,
 }
 
+/// All documents of this node, with the version vector of the ops that they include, and the indexes and digests
+/// derived from both.
 #[derive(Debug, Default)]
 pub struct State {
     replica_table: ReplicaTable,
@@ -441,7 +446,7 @@ impl State {
     }
 
     /// Updates the index with the dots that are new since the last call. Call this after the last
-    /// [`State::join_document`] of a session.
+    /// [`State::join_document`] of a catch-up.
     pub fn finish_join(&mut self) {
         let mut added = std::mem::take(&mut self.added);
         if added.len() > 1 {
@@ -471,7 +476,8 @@ impl State {
         at
     }
 
-    /// Frees the place of a document without cells. Its name stays readable there until the place is taken again.
+    /// Frees the place in the table of a document that has no cells left. The document's name stays readable there
+    /// until another document takes the place.
     fn release_if_empty(&mut self, at: u32) {
         let stored = &self.stored[at as usize];
         if !stored.document.is_empty() {

@@ -1,4 +1,5 @@
-//! Documents by their numbers. Indexes store these numbers.
+//! Looks up documents by their *numbers*, which are their positions in the state's table. The indexes for searches
+//! store these small numbers instead of names.
 //!
 //! A document keeps its number while it exists. Later, another document of any collection may get the number.
 

@@ -1,4 +1,5 @@
-//! Repeats the changes of the [journal](crate::engine::rows::journal) at a start.
+//! Recovers the state when a node starts, by applying again the changes that the write-ahead log has recorded. The
+//! [journal](crate::engine::rows::journal) defines these changes.
 
 use super::State;
 use crate::clock::{Dot, ReplicaId};

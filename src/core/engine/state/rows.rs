@@ -1,4 +1,5 @@
-//! The state as [rows](crate::engine::rows::keys) of a store: which rows to write after a change.
+//! Converts between the state and the key-value [rows](crate::engine::rows::keys) of the store. It tracks which rows
+//! the next flush must write, and reads the rows of the replicas back when a node starts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::engine::rows::persist::{Flush, Tree};
 /// A flush is due when this many pages have changed. Small ops on many pages could otherwise make a huge flush.
 const FLUSH_PAGES: usize = 16_384;
 
-/// Pages and rows that changed since they were last written out.
+/// The dirty set of the state: the pages of documents and the rows of replicas that have changed since the last flush
+/// to the store.
 #[derive(Debug, Default)]
 pub(super) struct DirtyRows {
     pages: Vec<(u32, u32)>,
@@ -25,7 +27,12 @@ pub(super) struct DirtyRows {
     distinct_pages: usize,
 }
 
-/// The rows of the replicas at one moment. The default has none. The head of a chain changes only with its seq.
+/// The size of the replica table, the clock and the collection floor at one moment. A flush or a checkpoint compares
+/// the state with its previous mark, and writes only the rows of the replicas that have changed since. The default mark
+/// has no replicas.
+///
+/// A row also holds the head of the replica's chain of batches. The mark can do without it, because the head changes
+/// only with the seq.
 #[derive(Clone, Debug, Default)]
 pub(in crate::engine) struct ReplicaMark {
     slots: usize,

@@ -1,5 +1,5 @@
-//! Snapshots of the documents. A snapshot shares the table and the pages with the state, so it is cheap to take. The
-//! work begins when somebody reads it.
+//! Copy-on-write snapshots of the documents, for catch-ups and checkpoints. A snapshot shares the table and the pages
+//! with the state, so it is cheap to take. The work of listing its documents begins only when somebody reads it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,13 +17,16 @@ const GROUP_COST: usize = 1_024;
 /// A document with its name.
 pub(in crate::engine) type Named = (Arc<str>, Document);
 
-/// Reads a snapshot in slices. It returns each document once, in no order.
+/// A cursor over a snapshot of the documents. It returns them a few at a time, so that no step of the replica takes
+/// long. Each document comes once, in no particular order.
 #[derive(Debug)]
 pub(in crate::engine) struct Listing {
     table: Table,
     numbers: Numbers,
 }
 
+/// The numbers of the documents that a [`Listing`] has yet to visit: all of the table, or those that the index of dots
+/// names.
 #[derive(Debug)]
 enum Numbers {
     All(Range<u32>),

@@ -1,5 +1,5 @@
-//! The documents by their numbers, and the numbers by their names. Both tables grow in small segments, so no write
-//! moves all documents.
+//! The two tables that hold the documents in memory. [`Table`] finds a document by its number, and [`Names`] finds the
+//! number by the document's name. Both grow in small segments, so that no write has to move all documents.
 
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
@@ -20,8 +20,9 @@ const SEGMENT_NAMES: usize = 256;
 type Leaf = [Stored; LEAF];
 type Branch = [Arc<Leaf>; BRANCH];
 
-/// A list of documents. A copy costs one pointer for each branch, which has 8,000 documents. Copies share their
-/// branches and leaves until they change them.
+/// All documents, indexed by their numbers, in a copy-on-write tree of two levels. A snapshot of it is cheap: a copy
+/// costs one pointer for each branch, which has 8,000 documents. Copies share their branches and leaves until they
+/// change them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Table {
     branches: Vec<Arc<Branch>>,
@@ -53,8 +54,8 @@ impl Table {
         self.len as u32 - 1
     }
 
-    /// Drops branches from the end, until the table is empty. A copy is the last owner of each leaf that the state has
-    /// changed since.
+    /// Frees a snapshot within a budget, by dropping branches from the end until the table is empty. This takes time,
+    /// because the snapshot is the last owner of each leaf that the state has changed since.
     pub fn release(&mut self, budget: &mut Budget) {
         while budget.is_left()
             && let Some(branch) = self.branches.pop()
@@ -77,7 +78,7 @@ impl Index<usize> for Table {
 }
 
 impl IndexMut<usize> for Table {
-    /// Takes two atomic operations. So look first whether anything must change.
+    /// Mutable access takes two atomic operations, so check first whether anything must change.
     #[inline]
     fn index_mut(&mut self, at: usize) -> &mut Stored {
         count_visits(1);

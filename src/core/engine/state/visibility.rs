@@ -1,4 +1,5 @@
-//! Tracks which documents readers see, and which documents have an [expiry](crate::document::expiry) mark.
+//! Tracks which documents are *visible*, which means that they exist for readers and are neither deleted nor expired.
+//! It also tracks which documents have an [expiry](crate::document::expiry) mark.
 
 use std::ops::Bound;
 use std::sync::Arc;

@@ -1,5 +1,7 @@
-//! The clock in a request, and the answer to it. Both also carry the heads of chains, which reveal forks.
-//! The clocks and ops of peers also reveal that this node was rolled back or copied.
+//! Builds and checks the vector clocks that two nodes exchange when one requests a catch-up or a self-check.
+//!
+//! These clocks also carry the heads of the replicas' hash chains, which reveal a *fork*: two different batches under
+//! the same seq. The clocks and ops of peers also reveal that this node's disk was rolled back or copied.
 
 use crate::clock::{Clock, NodeId, ReplicaId, Slot};
 use crate::engine::context::LinkContext;
@@ -9,7 +11,8 @@ use crate::engine::{Incident, Mutant};
 /// The number of heads that a node sends after the states have diverged. They take up to 250 KB.
 const SUSPECTED_HEADS_MAX: usize = 4_096;
 
-/// Normally only the replicas that wrote last get a head. An older fork also makes the states diverge.
+/// This node's clock for a request. Normally it has the chain heads of only the replicas that wrote last. An older fork
+/// also makes the states diverge, so many more heads are sent after a divergence.
 pub(super) fn asked_clock(has_diverged: bool, cx: &LinkContext<'_>) -> AskedClock {
     let newest = cx.state.recency().newest_rows().take(if has_diverged {
         SUSPECTED_HEADS_MAX

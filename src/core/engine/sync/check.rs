@@ -1,4 +1,5 @@
-//! The self-check: compares the states of nodes, and repairs differences that must not exist.
+//! The self-check: detects that nodes have different data although they have applied the same ops (silent divergence),
+//! and repairs it. It compares the digests of *shards*, which are hash buckets of documents.
 //!
 //! The *meet* of two clocks covers the ops that both nodes have. If a shard has no dots above the meet, its entries
 //! must be the same on both nodes, however busy the cluster is. Every `Limits::self_check_ms`, each node compares the
@@ -31,8 +32,8 @@ const PAUSE_MS: u64 = 200;
 /// The maximum pause between two repairs.
 const PAUSE_MS_MAX: u64 = 60_000;
 
-/// The digests of a peer's shards. Shards with dots above the meet of both clocks are listed in `touched` and have no
-/// digest.
+/// A peer's answer in the self-check: a digest of each shard (hash bucket) of its documents. A shard with ops that only
+/// one of the two nodes has cannot be compared, so it is listed in `touched` and has no digest.
 #[derive(Debug)]
 pub struct ShardDigests {
     pub clock: Clock,
@@ -41,6 +42,8 @@ pub struct ShardDigests {
     pub shard_digests: Vec<u32>,
 }
 
+/// Runs the periodic self-check of this node: it compares the digests of its shards with those of peers, and requests a
+/// repair if the states have silently diverged.
 #[derive(Debug)]
 pub struct Checker {
     due_ms: u64,
@@ -55,6 +58,7 @@ pub struct Checker {
     pub(super) confirmed: Option<Digests>,
 }
 
+/// One round of the self-check: the peers that were asked for the digests of their shards, and their answers so far.
 #[derive(Debug, Default)]
 struct Round {
     since_ms: u64,
@@ -63,7 +67,8 @@ struct Round {
     answers: BTreeMap<NodeId, Answer>,
 }
 
-/// A peer's digests, and this node's digests at the same moment.
+/// One peer's shard digests in a round of the self-check, together with this node's digests at the moment of the
+/// answer, and the shards for which the two can be compared.
 #[derive(Debug)]
 struct Answer {
     comparable: Shards,

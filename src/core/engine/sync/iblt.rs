@@ -29,8 +29,9 @@ pub fn next_block(have: usize) -> usize {
     (have / 2).clamp(BLOCK_MIN, BLOCK_MAX).min(SYMBOLS_MAX.saturating_sub(have))
 }
 
-/// A symbol summarizes some items. It stores the xor of the items, the xor of their checksums, and their count. The
-/// decoder subtracts its own symbol from a received one. So the count can become negative.
+/// A coded symbol of the IBLT, which summarizes some items of a set. It stores the xor of the items, the xor of their
+/// checksums, and their count. The decoder subtracts its own symbol from a received one. So the count can become
+/// negative.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Symbol {
     items: u64,
@@ -80,7 +81,7 @@ fn check_of(item: u64) -> u32 {
     (xxh3_64_with_seed(&item.to_le_bytes(), 0x1b17) >> 32) as u32
 }
 
-/// Makes the symbols of a set, block by block.
+/// The sending side of set reconciliation: turns a set of items into coded symbols, block by block.
 #[derive(Clone, Debug, Default)]
 pub struct Encoder {
     /// The items, in the groups in which they were added.
@@ -158,7 +159,8 @@ pub struct Difference {
     pub ours: Vec<u64>,
 }
 
-/// Receives the other side's symbols until the difference is known.
+/// The receiving side of set reconciliation: takes the other side's coded symbols, and subtracts its own, until it
+/// knows the difference of the two sets.
 #[derive(Debug)]
 pub struct Decoder {
     /// The items of this side.
@@ -169,7 +171,8 @@ pub struct Decoder {
     found: BTreeMap<u64, (i64, SymbolMapping)>,
 }
 
-/// The symbols contradict each other, or there are too many of them. The difference stays unknown.
+/// The error of a set reconciliation whose symbols contradict each other, or are too many. The difference of the sets
+/// stays unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Undecodable;
 

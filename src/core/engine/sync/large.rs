@@ -1,4 +1,5 @@
-//! Sends a large cell in pieces. Otherwise it could never cross a slow link that often breaks.
+//! Sends a large cell of a catch-up in pieces, so that its transfer can be resumed. Otherwise it could never cross a
+//! slow link that often breaks.
 //!
 //! ```text
 //! count | replica ids, sorted | the cell as in a chunk, with the positions in this list as slots
@@ -27,7 +28,8 @@ const WHOLE_BYTES: usize = 4 << 10;
 /// A new session may bring other large cells before the one that broke off. So the receiver keeps several.
 const UNFINISHED_MAX: usize = 4;
 
-/// A cell that the sender has begun.
+/// A cell that is too large for one chunk of a catch-up, while the sender transfers it in pieces: its encoded bytes,
+/// their hash, and the offset of the next piece.
 #[derive(Debug)]
 pub(super) struct LargeCell {
     bytes: Vec<u8>,
@@ -78,7 +80,8 @@ impl LargeCell {
     }
 }
 
-/// The beginnings of large cells at the receiver. They outlive their sessions.
+/// The large cells of which the receiver of a catch-up has only the first pieces. They are kept when a session breaks
+/// off, so that a later session can continue them.
 #[derive(Debug, Default)]
 pub(super) struct Unfinished {
     /// The hash and the bytes of each cell. The first cell got the latest piece.

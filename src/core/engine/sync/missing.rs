@@ -1,6 +1,8 @@
-//! Decides whether ops that a peer has reported are lost, or only late.
+//! Decides when to start a catch-up for ops that a peer has reported and this node lacks. Such ops may be lost, or only
+//! late.
 //!
-//! A report overtakes the batches that wait for a busy link. A catch-up would send their ops a second time.
+//! A report is a control message, so it overtakes the batches that are queued on a busy link. A catch-up that started
+//! too early would send their ops a second time.
 
 use super::puller::Puller;
 use crate::clock::{Dot, NodeId};

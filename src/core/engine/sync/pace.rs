@@ -1,4 +1,5 @@
-//! The speed of a catch-up: how much the sender keeps in flight, and how long the receiver will need.
+//! Flow control and progress of a catch-up: how many bytes the sender keeps in flight, and how long the receiver will
+//! need for the rest.
 
 use crate::clock::NodeId;
 use crate::engine::Limits;
@@ -10,7 +11,8 @@ const QUEUED_MS: u64 = 1_000;
 const FIRST_BYTES: usize = 16 << 10;
 const WINDOW_BYTES_MIN: usize = 4 << 10;
 
-/// The sender's limit for unacknowledged chunks.
+/// The flow control window of a catch-up: how many bytes of chunks the sender may have unacknowledged. It grows while
+/// acknowledgements come quickly, and shrinks when they show that chunks queue up on the link.
 #[derive(Debug)]
 pub(super) struct ChunkWindow {
     bytes: usize,
@@ -40,7 +42,8 @@ impl ChunkWindow {
     }
 }
 
-/// The chunks that have arrived since a session began or resumed.
+/// The number of bytes that have arrived since a catch-up session began or resumed, from which the receiver computes
+/// its speed.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::engine) struct Arrived {
     pub since_ms: u64,
@@ -53,7 +56,8 @@ impl Arrived {
     }
 }
 
-/// How far a catch-up is.
+/// The progress of a catch-up at its receiver: the bytes that have arrived, and estimates of the bytes and the time
+/// that remain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// The sender. `None` while the catch-up waits for a link.

@@ -1,8 +1,9 @@
-//! The receiving side of a catch-up (rule R2).
+//! The receiving side of a catch-up: an anti-entropy session in which this node fetches what it lacks from a peer, and
+//! applies it atomically (rule R2).
 //!
-//! Chunks are staged until the last one has arrived. Readers do not see them before that. Then one step joins all
-//! staged cells to the current state, and merges the clocks afterwards. If the link breaks and comes back in time, the
-//! session continues at the same chunk. Otherwise the next session can [`reuse`](super::reuse) the cells.
+//! Chunks are *staged* (buffered) until the last one has arrived. Readers do not see them before that. Then one step
+//! joins all staged cells to the current state, and merges the clocks afterwards. If the link breaks and comes back in
+//! time, the session continues at the same chunk. Otherwise the next session can [`reuse`](super::reuse) the cells.
 //!
 //! A repair compares the states first. A catch-up compares them only if tombstones may be missing. See
 //! [`reconcile`](super::reconcile).
@@ -26,13 +27,16 @@ use crate::engine::message::{ClockEntry, Goal, Message, Mode};
 use crate::engine::state::compare::{Repair, Scope};
 use crate::engine::{Event, LinkId, Mutant, Now};
 
-/// The purpose of a session.
+/// Why this node pulls from a peer: to catch up on ops that it has missed, or to repair shards in which the self-check
+/// has found a divergence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::engine) enum Aim {
     CatchUp,
     Repair(Shards, Repair),
 }
 
+/// The receiver's state of one anti-entropy session, which is a catch-up or a repair: the peer, the phase, and the
+/// cells that have arrived so far.
 #[derive(Debug)]
 pub(in crate::engine) struct Pull {
     pub peer: NodeId,
@@ -44,12 +48,13 @@ pub(in crate::engine) struct Pull {
     /// The peer had the data of the cluster before this session began.
     has_data: bool,
     pub session: u64,
+    /// This node's clock when it requested the session.
     pub asked: Clock,
     pub start: Option<Start>,
     /// The latest stamp of all ops in the sender's snapshot.
     pub latest: HybridTime,
     pub phase: Phase,
-    /// The request has named kept cells.
+    /// True if the request said that this node has kept cells from an interrupted catch-up.
     has_kept: bool,
     /// The scope of the comparison, and the hashes of the entries that only this side has.
     pub compared: Option<(Scope, BTreeSet<u64>)>,
@@ -67,7 +72,8 @@ pub(in crate::engine) struct Pull {
     pub touched_ms: u64,
 }
 
-/// The steps of a session, in their order. Most sessions skip both comparisons.
+/// The phases of an anti-entropy session at the receiver, in their order. Most sessions skip the two comparisons, and
+/// go straight from the request to receiving cells.
 #[derive(Debug)]
 pub(in crate::engine) enum Phase {
     Asked,
@@ -84,6 +90,9 @@ impl Phase {
     }
 }
 
+/// What the sender has announced at the start of a catch-up: the vector clock of its snapshot, the heads of its hash
+/// chains, and its collection floor (the clock up to which it may have deleted tombstones). The receiver merges them
+/// into its own when the catch-up ends.
 #[derive(Debug)]
 pub(in crate::engine) struct Start {
     /// The sender sends every cell that it has.
@@ -93,7 +102,8 @@ pub(in crate::engine) struct Start {
     pub floor: Clock,
 }
 
-/// A session has changed the state. The next one starts when the replica has dealt with that.
+/// The result of a catch-up or a repair that has ended and was applied to the state. The replica reacts to it, and only
+/// then starts the next session.
 #[derive(Debug)]
 pub(in crate::engine) enum Finished {
     CatchUp {
@@ -128,7 +138,8 @@ impl Pull {
         true
     }
 
-    /// Goes on when the sender knows which cells belong to the session.
+    /// Moves to the next phase once the sender knows which cells belong to the session: to the comparison of the kept
+    /// cells if there are any, or else to receiving.
     pub fn expect_cells(&mut self, now: Now) {
         self.phase = if self.has_kept { Phase::Reusing(Reuse::new()) } else { Phase::receiving(now) };
     }

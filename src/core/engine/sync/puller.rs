@@ -1,4 +1,5 @@
-//! Decides when this node catches up, and from which peer.
+//! Decides when this node runs a catch-up (an anti-entropy session that fetches what it lacks), and from which peer. It
+//! also retries sessions that stall, and switches from a slow peer to another one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,9 +45,11 @@ pub struct Puller {
     pub(super) has_new_chunk: bool,
     pub(super) kept: Kept,
     pub(super) unfinished: Unfinished,
-    /// The symbols of the comparisons of states that broke off, until a catch-up below the floor has ended.
+    /// The number of symbols that were wasted on comparisons of states that broke off. It is reset when a catch-up that
+    /// covers the whole state ends.
     pub(super) lost_symbols: usize,
-    /// The bytes per second of each peer that had to give way, until the long catch-up has ended.
+    /// The speed, in bytes per second, of each peer whose session was abandoned for being too slow. It is kept until
+    /// the long catch-up has ended.
     slow: BTreeMap<NodeId, u64>,
     pub(super) next_session: u64,
     too_large_bytes: Option<u64>,

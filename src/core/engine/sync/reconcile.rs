@@ -1,8 +1,11 @@
-//! The receiving side of a comparison. It compares its entries with the peer's entries before the peer sends any cells.
+//! The receiving side of set reconciliation between two states. This node finds out which entries differ from the
+//! peer's before the peer sends any cells.
 //!
-//! The peer sends symbols until this side knows which entries differ. In a catch-up below the peer's collection floor
-//! (rule R3), the entries that only this side has are dead. A repair fetches the entries that only the peer has.
-//! [`check`](super::check) decides whether the repair also drops the entries that only this side has.
+//! The peer sends the coded symbols of an [`iblt`] until this side knows the difference. A catch-up needs this if this
+//! node's clock is below the peer's collection floor, because the peer may have deleted tombstones that this node never
+//! saw (rule R3). The compared entries that only this side has were then removed at the peer, and are dropped. A repair
+//! fetches the entries that only the peer has. [`check`](super::check) decides whether the repair also drops the
+//! entries that only this side has.
 
 use super::iblt::{self, Decoder, Difference, Symbol};
 use super::pull::{Aim, Finished, Phase, Pull};
@@ -16,10 +19,12 @@ use crate::engine::state::compare::{Repair, Repaired};
 use crate::engine::state::{Listing, State};
 use crate::engine::work::{Budget, cost_of};
 
-/// A loss of fewer symbols says little about the link. They have 13 KB.
+/// A catch-up does not give up on comparing states before this many symbols (13 KB) were wasted on comparisons that
+/// broke off. A smaller loss says little about the link.
 const LOST_SYMBOLS_MIN: usize = 1_024;
 
-/// The entries of this side. They are hashed in slices, and each block of the peer needs another pass over the hashes.
+/// The receiver's progress in the set reconciliation of its state with a peer's. It hashes its own entries over several
+/// steps of the replica, and then decodes the peer's symbols. Each block of symbols needs another pass over the hashes.
 #[derive(Debug)]
 pub(in crate::engine) struct Reconciliation {
     /// The documents that are not hashed yet.
@@ -28,7 +33,7 @@ pub(in crate::engine) struct Reconciliation {
     waiting: Option<Block>,
 }
 
-/// Symbols of the peer.
+/// A block of the peer's IBLT symbols that waits to be decoded.
 #[derive(Debug)]
 struct Block {
     symbols: Vec<Symbol>,

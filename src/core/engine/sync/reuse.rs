@@ -1,9 +1,9 @@
 //! Keeps the cells of a catch-up that broke off, and uses them in the next session with any peer.
 //!
-//! The next session has another snapshot. It cannot just continue at the last name: a write to an earlier name would be
-//! in the clock but not in the store. So both sides compare their cells up to that name, see [`iblt`](super::iblt). The
-//! receiver reuses the equal cells, and the sender sends all others. Together they are the cells of one snapshot, so
-//! the rules R2 and R3 hold.
+//! Cells are sent in the order of their names, but the next session cannot just continue after the last name, because
+//! it has a newer snapshot. A write to an earlier name would then be in the clock but not in the store, and so count as
+//! removed. So both sides compare their cells up to that name, see [`iblt`](super::iblt). The receiver reuses the equal
+//! cells, and the sender sends all others. Together they are the cells of one snapshot, so the rules R2 and R3 hold.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -29,7 +29,8 @@ const SYMBOL_BYTES: usize = 13;
 /// To hash a block of large cells takes as long as to visit this many documents.
 const BLOCK_COST_MIN: usize = 128;
 
-/// The cells of a catch-up that broke off.
+/// The cells that this node had received when a catch-up broke off. They are kept for a while, so that the next session
+/// need not transfer them again.
 #[derive(Debug, Default)]
 pub(super) struct Kept {
     pub cells: Staged,
@@ -38,7 +39,9 @@ pub(super) struct Kept {
     pub symbols: usize,
 }
 
-/// The comparison of the kept cells with a snapshot. It works in slices.
+/// The receiver's progress in finding out which cells of an interrupted catch-up are still valid. It compares them with
+/// the new sender's snapshot, and then moves the equal ones into the new session. The work is spread over several steps
+/// of the replica.
 #[derive(Debug)]
 pub(in crate::engine) enum Reuse {
     Comparing {

@@ -1,5 +1,5 @@
-//! The sending side of a catch-up (rule R2). It sends an immutable snapshot in chunks, as fast as the receiver takes
-//! them.
+//! The sending side of a catch-up, an anti-entropy session in which a peer fetches what it lacks (rule R2). This node
+//! sends an immutable snapshot in chunks, as fast as the receiver takes them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,7 +18,8 @@ use crate::engine::state::compare::Scope;
 use crate::engine::work::Budget;
 use crate::engine::{Limits, Mutant, Now};
 
-/// The sessions that this node serves. There is at most one for each peer, and at most `Limits::serves` in total.
+/// The catch-ups and repairs in which this node is the sender. There is at most one for each peer, and at most
+/// `Limits::serves` in total.
 #[derive(Debug, Default)]
 pub struct Server {
     serves: BTreeMap<NodeId, Serve>,
@@ -29,6 +30,8 @@ pub struct Server {
     dropped: Vec<Group>,
 }
 
+/// The sender's state of one catch-up or repair: the rest of its snapshot, any comparison in progress, and the chunks
+/// in flight.
 #[derive(Debug)]
 struct Serve {
     session: u64,
@@ -49,13 +52,16 @@ struct Serve {
     unlinked_ms: Option<u64>,
 }
 
+/// A chunk that was sent but not acknowledged yet. It is kept so that it can be sent again if the session resumes on a
+/// new link.
 #[derive(Clone, Debug)]
 struct Unacked {
     chunk: Chunk,
     sent_ms: u64,
 }
 
-/// Work that reads the whole snapshot, and so takes several steps.
+/// The preparation that the sender of a catch-up must finish before it can send symbols or cells. Each kind reads the
+/// whole snapshot, so it is spread over several steps of the replica.
 #[derive(Debug)]
 enum Work {
     /// Moves the snapshot into the source.
@@ -68,6 +74,8 @@ enum Work {
     Choose(Items, BTreeSet<u64>),
 }
 
+/// The sender's side of a set reconciliation in progress: the kind of items that are compared, and the encoder of their
+/// symbols.
 #[derive(Debug)]
 struct Comparing {
     items: Items,
@@ -143,7 +151,8 @@ impl Server {
         !self.dropped.is_empty() || self.serves.values().any(Serve::has_work)
     }
 
-    /// Does one slice of the work of all sessions. One session after the other gets ready.
+    /// Does one slice of the work of all sessions. Each session finishes its work before the next one gets any of the
+    /// budget.
     pub(super) fn work(&mut self, cx: &mut LinkContext<'_>) {
         let budget = &mut Budget::of_step(&cx.config.limits);
         while budget.is_left()

@@ -1,4 +1,4 @@
-//! Reads the cells of a session from the sender's snapshot.
+//! Reads the cells that the sender of a catch-up must transfer from its snapshot, and packs them into chunks.
 
 use std::cmp::Ordering;
 use std::collections::binary_heap::PeekMut;
@@ -16,10 +16,11 @@ use crate::engine::state::compare::Scope;
 use crate::engine::state::{Named, State};
 use crate::engine::work::{Budget, cost_of, count_visits};
 
-/// The part of a snapshot that is not sent yet. It shares its pages with the state, until a write changes them.
+/// The part of the sender's snapshot that a catch-up has not sent yet. It shares its pages with the state, until a
+/// write changes them.
 ///
-/// No step can sort or read a whole snapshot. So the documents are in sorted groups, and the chunks merge the groups. A
-/// *pass* visits one group after the other, in as many steps as it needs.
+/// A single step of the replica is too short to sort or read a whole snapshot. So the documents are in sorted groups,
+/// and the chunks merge the groups. A *pass* visits one group after the other, in as many steps as it needs.
 #[derive(Debug)]
 pub(super) struct Source {
     /// The group with the first name is on top. No group is empty.
@@ -39,7 +40,8 @@ pub(super) struct Source {
     sent_bytes: usize,
 }
 
-/// Documents in the order of their names.
+/// A sorted run of documents from the sender's snapshot, small enough to process in one step. Groups are ordered by
+/// their first names, so that a heap can merge them.
 #[derive(Debug)]
 pub(super) struct Group(VecDeque<Named>);
 
@@ -75,7 +77,8 @@ impl PartialEq for Group {
 
 impl Eq for Group {}
 
-/// The kind of items in a comparison.
+/// The items that a set reconciliation in a catch-up compares: the entries of the two states, or the cells that the
+/// receiver has kept from an interrupted session.
 #[derive(Debug)]
 pub(super) enum Items {
     /// The entries of the two states.
@@ -84,7 +87,7 @@ pub(super) enum Items {
     Kept { session: u64, until: CellName },
 }
 
-/// Whole cells, or a piece of one cell.
+/// The payload of one data message of a catch-up: either whole cells, or a piece of one large cell.
 #[derive(Clone, Debug)]
 pub(super) struct Chunk {
     pub body: Vec<u8>,
@@ -103,7 +106,8 @@ impl Chunk {
     }
 }
 
-/// The cells to send.
+/// The filter that selects which cells of the sender's snapshot a catch-up sends. It follows from the receiver's clock,
+/// and from the cells that the receiver has asked for after a comparison.
 #[derive(Debug)]
 struct Choice {
     /// The receiver's clock. If it covers an entry, only the dot of this entry is sent.

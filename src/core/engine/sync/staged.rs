@@ -1,4 +1,5 @@
-//! The cells that a catch-up has received, but not joined yet.
+//! Buffers the cells that a catch-up has received. They are merged into the state only when the last one has arrived,
+//! so that readers never see a partial catch-up.
 
 use std::collections::VecDeque;
 
@@ -9,7 +10,9 @@ use crate::engine::message::chunk::{CellName, StagedCell, for_each_document, rea
 /// A block ends with the first document that reaches this size. The tests need several blocks.
 const BLOCK_BYTES: usize = if cfg!(test) { 2 << 10 } else { 64 << 10 };
 
-/// Cells in the order of their documents and keys, with this node's slots. So they outlive the link that brought them.
+/// The buffer for the cells that a catch-up has received but not merged into the state yet, in the order of their
+/// documents and keys. They name replicas by this node's slots instead of the sender's, so they stay valid after the
+/// link that brought them has closed.
 ///
 /// They can be as large as the whole state. Each method that consumes them frees one block after the other.
 #[derive(Debug, Default)]

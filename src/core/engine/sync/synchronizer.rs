@@ -1,4 +1,5 @@
-//! The interface of sync to the replica.
+//! The entry point through which the replica uses anti-entropy. [`Synchronizer`] owns the receiving side, the sending
+//! side and the self-check, and routes messages and ticks to them.
 
 use super::check::{self, Checker, ShardDigests};
 use super::pull::Finished;
@@ -11,7 +12,8 @@ use crate::engine::context::{DataContext, LinkContext};
 use crate::engine::message::{Digests, Message};
 use crate::engine::{LinkId, Now};
 
-/// The catch-ups and repairs of one replica, in both directions.
+/// The anti-entropy of one replica: the catch-ups and repairs that it requests, those that it serves to peers, and its
+/// periodic self-check for divergence.
 #[derive(Debug)]
 pub struct Synchronizer {
     puller: Puller,

@@ -1,4 +1,5 @@
-//! Finds the *base* of a new link: the ops that both sides have on their disks.
+//! Finds the *base* of a new link: a vector clock whose ops both sides have on their disks. Later clocks are sent as
+//! differences from the base, so a large clock need not cross the link in full.
 //!
 //! Each side takes a frozen copy of its durable clock as its candidate. Then both send one [`Round`] after the other,
 //! until the digests of the candidates are equal. A cycle has three rounds:
@@ -25,7 +26,7 @@ const ROWS_MAX: usize = 1 << 20;
 /// The digest of the empty clock.
 const EMPTY: u128 = 0;
 
-/// The progress of the search on one link.
+/// The state of the handshake in which the two sides of a new link find their base, a vector clock that both know.
 #[derive(Debug, Default)]
 pub struct Search {
     candidate: Option<Candidate>,
@@ -33,6 +34,8 @@ pub struct Search {
     early: Option<Round>,
 }
 
+/// This node's current proposal for the base of a link. It starts as the node's durable clock, and is lowered in each
+/// round until its digest equals that of the peer's proposal.
 #[derive(Debug)]
 struct Candidate {
     clock: Clock,
@@ -43,7 +46,7 @@ struct Candidate {
     resting: Vec<(Role, Clock, u128)>,
 }
 
-/// The clocks and settings that the search reads.
+/// The clocks and settings of the replica that the search for a link's base reads.
 pub(in crate::engine) struct Context<'a> {
     pub config: &'a Config,
     pub state: &'a State,
@@ -53,7 +56,8 @@ pub(in crate::engine) struct Context<'a> {
     pub freed: &'a Clock,
 }
 
-/// The result of one step of the search.
+/// The result of one step of the search for a link's base: the messages to send to the peer, and the base once it is
+/// found.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Step {
     /// The rounds to send.

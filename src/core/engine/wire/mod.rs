@@ -1,4 +1,5 @@
-//! Keeps messages small in an old cluster, whose clocks have a row for each start.
+//! Encodes the messages of a link, and keeps them small. A vector clock gains a row each time that any node starts, so
+//! the clocks of a long-lived cluster are too large to send in full.
 //!
 //! | | |
 //! |---|---|

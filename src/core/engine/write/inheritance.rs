@@ -1,4 +1,6 @@
-//! Keeps restarts from adding shares to counters: a replica takes over the shares of its node's earlier replicas.
+//! Keeps counters from growing with each restart. A counter has one *share* (a partial count) for each replica that has
+//! incremented it, and each start of a node is a new replica. So a replica takes over the shares of its node's earlier
+//! replicas, by adding them to its own.
 //!
 //! An increment may replace another replica's share only if two things hold:
 //!
@@ -34,7 +36,8 @@ const REPLICAS_MAX: usize = 4_096;
 /// The pause after a claim without an answer, in ms.
 const RETRY_MS: u64 = 5_000;
 
-/// The replicas that have counted and then stopped cleanly on this disk.
+/// The stored list of this node's earlier replicas that incremented counters and then stopped cleanly. Their counter
+/// shares are final, so a later replica can take them over once it has claimed the list from a quorum.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(in crate::engine) struct StoppedReplicas {
     slots: BTreeSet<u32>,
@@ -44,6 +47,8 @@ pub(in crate::engine) struct StoppedReplicas {
     recovery: u64,
 }
 
+/// Lets this replica take over the counter shares (partial counts) of its node's earlier replicas, so that a counter
+/// does not gain a share with each restart.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Inheritance {
     stopped: StoppedReplicas,
@@ -54,12 +59,14 @@ pub(in crate::engine) struct Inheritance {
     is_unsaved: bool,
 }
 
+/// The progress of this replica's request to a quorum for the sole right to take over the counter shares of its stopped
+/// predecessors.
 #[derive(Debug, Default, PartialEq)]
 enum Claim {
     #[default]
     Open,
     Asked(QuorumRequestId),
-    /// After a refusal, the list is empty.
+    /// The quorum has decided. If it refused the claim, the list of stopped replicas was cleared.
     Answered,
 }
 

@@ -1,4 +1,5 @@
-//! Makes a base from the live state.
+//! Makes a *base* from the live state. A base is a snapshot of all documents in the archive, from which a read of the
+//! past can start instead of applying all earlier ops.
 //!
 //! Clocks can run ahead, so the live state can contain ops that are stamped after the time of the base. The base keeps
 //! these ops, and also the values that they replaced. It takes both from the archive. So one base is enough for a read.
@@ -15,7 +16,8 @@ use crate::clock::HybridTime;
 use crate::document::Document;
 use crate::document::batch::Dots;
 
-/// The live state at one clock. It shares its pages with the replica.
+/// The documents of the replica at one version vector, from which the archive writes a new base (a starting point for
+/// reads of the past). It shares its pages with the replica.
 #[derive(Debug)]
 pub struct Snapshot {
     /// What the archive needs to know about the current state.

@@ -1,8 +1,9 @@
-//! Tells which ops a view has, and which it lacks.
+//! Tells which ops a view of the archive has, and which it lacks. The missing ops are its *gaps*. A read of the past
+//! *starts* from a base (a stored snapshot) or from the empty state, and needs the ops after that start.
 //!
-//! The upkeep asks this every second, and a base has a span for each start of the cluster. So each base is turned into
-//! a clock once, which shares its unchanged rows with the live clock. The work and the memory then depend only on the
-//! replicas that have written since.
+//! The upkeep asks for the gaps every second, and a base lists a range of ops for every incarnation that the cluster
+//! has ever had. So each base is turned into a clock once, which shares its unchanged rows with the live clock. The
+//! work and the memory then depend only on the replicas that have written since.
 
 use std::sync::{Arc, Weak};
 
@@ -17,7 +18,9 @@ const BASE_BYTES_PER_MS: u64 = 2;
 const FREE_BASE_BYTES: u64 = 128 << 10;
 const SPACING_MS_MAX: u64 = 3_600_000;
 
-/// The clocks of bases, in the slots of one node. Until it knows all replicas of a base, it has an unknown one instead.
+/// A cache of the version vector that each base (a stored snapshot) of the archive covers, in this node's slots. If a
+/// base has ops of a replica that this node does not know yet, the cache holds that replica's id instead, and tries
+/// again once the replica is known.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BaseClocks(Vec<(Weak<Segment>, Result<Clock, ReplicaId>)>);
 
@@ -67,7 +70,7 @@ impl View {
         self.replica_table().slot(replica).map_or(0, |slot| clock.get(slot))
     }
 
-    /// True if a start contains all of `ops`.
+    /// True if the base contains all of `ops`. `None` stands for the empty state.
     pub(super) fn contains(&self, base: Option<&Arc<Segment>>, ops: &Ranges) -> bool {
         let clock = self.clock_of(base);
         ops.spans().iter().all(|span| span.last <= self.seq(&span.replica, &clock))
@@ -90,7 +93,7 @@ impl View {
         (bytes.saturating_sub(FREE_BASE_BYTES) / BASE_BYTES_PER_MS).min(SPACING_MS_MAX)
     }
 
-    /// The ops that a start contains.
+    /// The ops that the base contains. `None` stands for the empty state.
     pub(super) fn clock_of(&self, base: Option<&Arc<Segment>>) -> Clock {
         base.and_then(|base| self.base_clocks.get(base)?.clone().ok()).unwrap_or_default()
     }

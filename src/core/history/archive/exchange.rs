@@ -1,11 +1,12 @@
 //! Fetches history from peers, and serves their requests.
 //!
-//! A catch-up skips ops, so it leaves a gap in the archive. The node then asks one peer after the other for its
-//! catalog. It fetches the missing ops that the peer has. If the peer has only a base that covers them, the node
-//! fetches this base. A node without history fetches the segments for each query.
+//! A catch-up (anti-entropy) transfers the current state and skips the ops that led to it, so it leaves a gap in the
+//! archive. The node then asks one peer after the other for its catalog. It fetches the missing ops that the peer has.
+//! If the peer has only a base (a snapshot) that covers them, the node fetches this base. A node without history
+//! fetches the segments for each query.
 //!
-//! Ops that reached all peers by a catch-up are only in their writer's archive. So a node that leaves waits until a peer
-//! has fetched them: see [`Exchange::hand_over`].
+//! Ops that reached all peers by a catch-up are only in their writer's archive. So a node that leaves waits until a
+//! peer has fetched them: see [`Exchange::hand_over`].
 //!
 //! A node has one request at a time, and gets the reply in parts.
 
@@ -53,6 +54,7 @@ const DOUBLINGS_MAX: u32 = 8;
 const PROBED_REPLICAS: usize = 8;
 const PORTION_REPLICAS: usize = 4_096;
 
+/// A message between the archives of two nodes. A reply comes in parts, and the receiver asks for each further part.
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
     Ask(Request),
@@ -63,6 +65,7 @@ enum Message {
     Refused,
 }
 
+/// What a node can ask of the archive of a peer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Request {
     /// The ops that the peer has, and the summaries of its bases. Both name only ops within these ranges.
@@ -75,7 +78,7 @@ enum Request {
     Query(Selection),
 }
 
-/// An action for the caller.
+/// What the caller must do for the [`Exchange`] of history: send a message to a peer, or deliver the result of a query.
 #[derive(Debug)]
 pub enum Output {
     /// Send a message to the archive of another node.
@@ -89,6 +92,7 @@ pub enum Output {
     Answer(Result<Box<View>>),
 }
 
+/// The request that this node has open at a peer, with the part of the reply that has arrived.
 #[derive(Debug)]
 struct Download {
     peer: NodeId,
@@ -128,6 +132,7 @@ enum Body {
     Base(Arc<Segment>),
 }
 
+/// A reply that this node is sending to a peer, part by part.
 #[derive(Debug)]
 struct Reply {
     id: u64,
@@ -453,8 +458,8 @@ impl View {
             && own.all(|own| !self.contains(own, &lacked))
     }
 
-    /// The bases that a peer without history needs. Each names every start that the cluster has seen, so this leaves out
-    /// those that only make reads faster. The newest one stays, because it may have the result of a repair.
+    /// The bases that a peer without history needs. Each names every incarnation that the cluster has seen, so this
+    /// leaves out those that only make reads faster. The newest one stays, because it may have the result of a repair.
     fn bases_to_send(&self) -> impl Iterator<Item = &Arc<Segment>> {
         let has_all_fields = self.all.iter().all(|segment| self.live.omitted.covers(&segment.summary.omitted));
         let is_spare = move |at: usize| {

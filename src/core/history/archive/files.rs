@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::segment::{Segment, Source};
 use crate::document::codec::DecodeError;
 
-/// Files that are written once. Each has a number as its name.
+/// The storage of the archive of past ops: a set of files that are written once and never changed. Each has a number as
+/// its name.
 pub trait Files: fmt::Debug + Send + Sync {
     /// The name and the length of each file.
     fn list(&self) -> Result<Vec<(u64, usize)>>;
@@ -31,7 +32,7 @@ pub trait Files: fmt::Debug + Send + Sync {
 
 pub(super) type Result<T> = std::result::Result<T, ArchiveError>;
 
-/// The live state is never affected by these errors.
+/// The reason why the archive of past ops cannot be read or written. The live state is never affected by these errors.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ArchiveError {
@@ -49,7 +50,8 @@ pub enum ArchiveError {
         "this node keeps no history, and no peer provided it. Ask a node that keeps history, or ask for fewer documents"
     )]
     Unavailable,
-    /// The same, with the name of a permanent member. Such a member keeps history unless its setting says otherwise.
+    /// Like `Unavailable`, with the name of a permanent member to ask instead. Such a member keeps history unless its
+    /// setting says otherwise.
     #[error(
         "this node keeps no history, and no peer provided it. Ask a member that keeps history, as {0} does by default, \
          or ask for fewer documents"
@@ -63,7 +65,7 @@ impl From<DecodeError> for ArchiveError {
     }
 }
 
-/// Files that exist only in memory.
+/// Keeps the files of an archive in memory instead of on a disk, for the simulator and for tests.
 #[derive(Debug, Default)]
 pub struct MemoryFiles {
     finished: Mutex<BTreeMap<u64, Vec<u8>>>,
@@ -97,7 +99,8 @@ impl Files for MemoryFiles {
     }
 }
 
-/// A segment that is written in pieces, because it can be as large as the state. Its drop deletes an unfinished file.
+/// The file of a segment while it is being written. It is written in pieces, because a segment can be as large as the
+/// state. Dropping an unfinished draft deletes its file.
 #[derive(Debug)]
 pub(super) struct Draft {
     files: Arc<dyn Files>,

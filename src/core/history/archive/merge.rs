@@ -1,4 +1,5 @@
-//! Reads several segments at once, document by document.
+//! A k-way merge of segments, the archive's sorted files of past ops. It returns the ops of all segments document by
+//! document, which serves both to read the past and to combine small segments into one.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::document::CellKey;
 use crate::document::batch::check_name;
 use crate::document::codec::{DecodeError, Reader};
 
-/// A position in one segment.
+/// The read position of a [`Merge`] in one of its segments: the current block, and the current document in it.
 struct Cursor {
     segment: Arc<Segment>,
     slots: Vec<Slot>,
@@ -50,6 +51,8 @@ impl Cursor {
     }
 }
 
+/// Iterates over the selected documents of several segments in the order of their names, and gathers the ops of each
+/// document from all segments.
 pub struct Merge {
     cursors: Vec<Cursor>,
     selection: Selection,

@@ -15,7 +15,7 @@
 //! | [`store`] | the segments of a node, and new ops on their way into a segment |
 //! | [`view`], [`base`] | reading the past; making a base |
 //! | [`timeline`] | reading all versions of a busy document |
-//! | [`upkeep`] | when to merge, make a base, or delete |
+//! | [`upkeep`] | when to merge segments, make a base, or delete old history |
 //! | [`pace`] | pauses in long work |
 //! | [`exchange`] | fetching missing ops from peers |
 

@@ -1,9 +1,11 @@
-//! Cuts long work into portions. The caller can pause between them, so that requests get a core.
+//! Cuts the archive's long background work, such as a merge of segments, into portions. The caller can pause between
+//! them, so that the requests of clients get a CPU core.
 
 /// The work of one portion, counted in bytes of ops. Other steps count as the bytes that take about as long.
 const PORTION_BYTES: usize = 64 << 10;
 
-/// Calls a function after each portion of work. The default never pauses.
+/// Throttles background work: it counts the bytes that were processed, and calls a function that pauses after each
+/// portion. The default never pauses.
 #[derive(Default)]
 pub(super) struct Pace<'a> {
     pause: Option<&'a dyn Fn()>,

@@ -1,4 +1,5 @@
-//! A set of dots. Unlike a clock, it can have gaps.
+//! A set of ops, stored as ranges of sequence numbers for each replica. Unlike a version vector, it can have gaps, so
+//! it can say which ops the archive has and which it lacks.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,7 @@ impl Span {
     }
 }
 
-/// Sorted spans that do not touch each other.
+/// A set of ops that can have gaps, stored as sorted [`Span`]s that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<Span>")]
 pub struct Ranges(Vec<Span>);

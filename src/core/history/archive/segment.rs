@@ -1,4 +1,4 @@
-//! An immutable file of ops, sorted by document.
+//! The format of a *segment*: an immutable file of the archive, with past ops sorted by document, in compressed blocks.
 //!
 //! ```text
 //! segment  block… | bincode of the summary, the index and the origin | its length u64 | its xxh3-64 | "fkmhist1"
@@ -35,7 +35,8 @@ const COMPRESSION_MAX: usize = 255;
 const RAW_BYTES_MAX: usize = 1 << 30;
 const DECODED_BYTES_MAX: usize = 64 << 20;
 
-/// The fields without history, by collection.
+/// The fields whose ops the archive leaves out, by collection. These fields have no history, so reads of the past lack
+/// them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Omitted(BTreeMap<String, BTreeSet<String>>);
 
@@ -80,7 +81,8 @@ impl Omitted {
     }
 }
 
-/// An op of a known document.
+/// An op as the archive stores it: the key of its cell, the entry that it wrote, and the dots that it replaced. It
+/// lacks the name of its document, because a segment groups its ops by document.
 #[derive(Clone, Debug)]
 pub struct PastOp<'a> {
     pub key: &'a [u8],
@@ -110,6 +112,7 @@ impl<'a> PastOp<'a> {
     }
 }
 
+/// What a segment holds: ops, a snapshot, or only the mark of deleted history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
     /// Contains all ops that it covers.
@@ -120,7 +123,7 @@ pub enum Kind {
     Horizon,
 }
 
-/// Describes the contents of a segment.
+/// Describes a segment (a file of the archive): its kind, the ops that it covers, and the time for which it is valid.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Summary {
     pub kind: Kind,
@@ -144,6 +147,7 @@ impl Summary {
     }
 }
 
+/// The table of contents of a segment, which lets a read find the block of a document.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Index {
     pub replicas: Vec<ReplicaId>,
@@ -162,6 +166,7 @@ pub struct Block {
     checksum: u64,
 }
 
+/// Where the bytes of a segment are: in memory, or in a file.
 #[derive(Debug)]
 pub enum Source {
     Memory(Vec<u8>),
@@ -190,10 +195,11 @@ impl Source {
     }
 }
 
+/// An open, immutable file of past ops. Its summary and its index are in memory, and its blocks are read on demand.
 #[derive(Debug)]
 pub struct Segment {
-    /// For a base, `covered` is empty here. It names every start that the cluster has seen, which is too much to keep
-    /// in memory for each base. Ask the view, or read the [whole summary](Segment::whole_summary).
+    /// For a base, `covered` is empty here. It names every incarnation that the cluster has seen, which is too much to
+    /// keep in memory for each base. Ask the view, or read the [whole summary](Segment::whole_summary).
     pub summary: Summary,
     pub index: Index,
     pub source: Source,

@@ -1,4 +1,5 @@
-//! The segments of one node.
+//! Holds this node's archive of past ops: the list of its *segments* (immutable files of ops), and the new ops that are
+//! not in a segment yet.
 //!
 //! Committed batches wait in memory until a read or a flush needs them. A flush saves them as a file, before the
 //! write-ahead log deletes them. After a crash, the log provides the unsaved batches again.
@@ -31,7 +32,8 @@ const UNSAVED_SEGMENTS_MAX: usize = 32;
 const DECODING_BYTES: usize = 32;
 const COMPARISON_BYTES: usize = 4;
 
-/// The threads of a node share one archive. A commit never waits for a read or for a file.
+/// This node's archive of past ops, from which it reads documents as they were at an earlier time. The threads of a
+/// node share one archive. A commit never waits for a read or for a file.
 #[derive(Debug, Default)]
 pub struct Archive {
     /// `None` if the node keeps no history.
@@ -54,6 +56,7 @@ pub struct Damage {
     pub last_cause: String,
 }
 
+/// The committed batches of ops that are not in a segment yet.
 #[derive(Debug, Default)]
 struct Waiting {
     batches: VecDeque<(Span, Vec<u8>)>,
@@ -192,7 +195,7 @@ impl Archive {
             let covered = |kind| {
                 segments.iter().filter(move |it| it.summary.kind == kind).map(|segment| &segment.summary.covered)
             };
-            // A horizon names every start that the cluster has seen, so it stays out of the union.
+            // A horizon names every incarnation that the cluster has seen, so it stays out of the union.
             let kept = Ranges::union(covered(Kind::Ops));
             let known = Vec::from_iter(covered(Kind::Horizon).chain([&kept]));
             batches.retain(|(span, _)| !known.iter().any(|known| known.contains(*span)));
@@ -246,7 +249,8 @@ fn segment_of(batches: &VecDeque<(Span, Vec<u8>)>, omitted: &Omitted, pace: &mut
     Ok(writer.finish(&summary))
 }
 
-/// Reads full ids, and gives each new replica a slot.
+/// A temporary replica table for decoding batches that name replicas by their full ids. It gives each new replica the
+/// next slot.
 #[derive(Default)]
 struct GrowingTable(RefCell<ReplicaTable>);
 

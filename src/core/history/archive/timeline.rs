@@ -1,4 +1,4 @@
-//! Follows one document forwards through the past.
+//! Reads the successive past versions of one document, oldest first.
 //!
 //! A read of one version joins all earlier ops of the document. For every version of a busy document, that would take
 //! quadratic time. A timeline reads the ops once, and applies them in the order of their stamps. This order is safe,
@@ -14,7 +14,8 @@ use crate::clock::{Dot, HybridTime};
 use crate::document::batch::Dots;
 use crate::document::{Document, EntryRef};
 
-/// A document at one time, and its next ops.
+/// A cursor over the past versions of one document. It holds the document as it was at one time, and the later ops,
+/// which it applies as it advances.
 #[derive(Debug)]
 pub struct Timeline {
     name: String,

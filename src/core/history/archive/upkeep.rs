@@ -1,4 +1,6 @@
-//! Keeps the archive small and fast: merges segments, makes bases, and deletes old history.
+//! The background maintenance of the archive of past ops, which keeps it small and fast. It merges small segments
+//! (files of ops), writes *bases* (snapshots from which reads can start), and deletes the history that is beyond the
+//! retention.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +50,7 @@ impl Default for Retention {
     }
 }
 
-/// The share of the disk that the history can have.
+/// How much disk space the archive of past ops may use, given what is free on the disk now.
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
     /// The history may grow by this size. If it is negative, the history must shrink.
@@ -57,7 +59,8 @@ pub struct Space {
     pub kept_bytes: u64,
 }
 
-/// The last deletion of history for lack of room.
+/// Describes the last time that the archive deleted history before its retention had ended, because it ran out of
+/// space. The node shows this in an alert.
 #[derive(Clone, Debug)]
 pub struct Cut {
     /// How far the history reached back afterwards.
@@ -72,7 +75,7 @@ pub struct Cut {
     known_until_ms: u64,
 }
 
-/// The state of the node at one tick.
+/// What the node tells the archive's background work at each tick: its current version vector, its peers and the time.
 #[derive(Debug)]
 pub struct Surroundings {
     /// What the archive needs to know about the current state.
@@ -87,7 +90,8 @@ pub struct Surroundings {
     pub repaired: u64,
 }
 
-/// Writes new bases, and removes history beyond the retention.
+/// The background maintenance of the archive. It merges segments, writes new bases (snapshots from which reads can
+/// start), and removes history beyond the retention.
 #[derive(Debug)]
 pub struct Upkeep {
     retention: Retention,
@@ -193,7 +197,8 @@ impl Upkeep {
         self.retention.bytes.min(self.disk_bytes_max())
     }
 
-    /// True if even the newest base must yield. While writes are refused, no new ops make the next base due.
+    /// True if the disk is so full that even the newest base must be replaced. This needs its own rule: while writes
+    /// are refused, no new ops make the next base due.
     fn blocks_writes(&self, view: &View, now: &Surroundings) -> bool {
         self.is_disk_full && self.bytes as u64 > self.disk_bytes_max() && self.new_horizon(view, now).is_none()
     }

@@ -1,4 +1,6 @@
-//! Reads the past.
+//! Reads documents as they were at an earlier time, and lists their changes. A read starts from a *base* (a stored
+//! snapshot), and joins the archived ops that are stamped up to that time. It also tells whether the archive lacks ops
+//! that could change the answer.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +19,8 @@ use crate::document::Document;
 use crate::document::expiry::MARK_KEY;
 use crate::document::view::EXISTENCE_KEY;
 
-/// The facts about the live state that the archive depends on.
+/// What a read of the past needs to know about the node's current (*live*) state: its version vector, the ids of its
+/// replicas, and the fields that keep no history.
 #[derive(Clone, Debug)]
 pub struct Live {
     /// Gives the ids of the replicas in the clock.
@@ -30,7 +33,7 @@ pub struct Live {
     pub flaw: Option<Flaw>,
 }
 
-/// A bug that the simulator can plant in a read.
+/// A deliberate bug that the simulator can plant in reads of the past, to prove that its checks notice it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
     /// A read starts from a base that does not fit its moment.
@@ -43,7 +46,8 @@ pub enum Flaw {
     DiscardedReturn,
 }
 
-/// A snapshot of the archive. Its reads block while they wait for files.
+/// A snapshot of the archive's segments, from which documents can be read as they were at any retained time. Its reads
+/// block while they wait for files.
 #[derive(Debug)]
 pub struct View {
     pub(super) live: Live,
@@ -355,7 +359,8 @@ fn trim(changes: &mut Vec<Changed>, range: &mut RangeInclusive<HybridTime>, limi
     }
 }
 
-/// The state at one time.
+/// The documents as they were at one past time. It holds the base and the segments that this time needs, and rebuilds
+/// each document on demand.
 #[derive(Debug)]
 pub struct Past<'a> {
     view: &'a View,

@@ -1,4 +1,5 @@
-//! Imported chains of other nodes. They are read-only. Each is stored separately from all other chains.
+//! Keeps track of the audit chains that were exported from other nodes and imported here. They are read-only, and each
+//! is stored separately from all other chains.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use super::signed_head::{Check, SignedHead};
 use super::walk::Walk;
 use crate::clock::NodeId;
 
-/// The stored part of another node's chain.
+/// The range of records that this node stores of another node's audit chain, after an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImportedChain {
     /// The index of the first stored record.
@@ -28,7 +29,8 @@ impl ImportedChain {
     }
 }
 
-/// Imported chains by node.
+/// The audit chains of other nodes that were imported here. It knows the range of each chain, and the caller stores the
+/// records.
 #[derive(Clone, Debug)]
 pub struct Archive {
     own: NodeId,

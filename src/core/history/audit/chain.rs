@@ -1,4 +1,4 @@
-//! The chain of records. Each record contains the hash of the previous one.
+//! The hash chain that makes a node's audit log tamper-evident. Each record contains the hash of the previous one.
 //!
 //! [`Chain::append`] returns a row to store and moves the head. Call [`Chain::stored`] once the row is durable. Only
 //! stored records are signed, so a crash that loses the newest rows does not contradict a signed head. A process starts
@@ -31,7 +31,7 @@ pub const SIGNING_MS: u64 = 60_000;
 /// lost.
 const UNSTORED_MAX: usize = 65_536;
 
-/// The newest record.
+/// The index and the hash of the newest record of an audit chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     /// The position of the record in its chain.
@@ -40,7 +40,8 @@ pub struct Head {
     pub hash: Hash,
 }
 
-/// A chain that new records are appended to.
+/// The writing end of a node's hash-chained audit log. It links each new record to the previous one, and tracks which
+/// records are durable and signed. The caller stores the records.
 #[derive(Clone, Debug)]
 pub struct Chain {
     node: NodeId,
@@ -55,7 +56,7 @@ pub struct Chain {
     last_signed: Option<(u64, u64)>,
 }
 
-/// An appended record, with its row.
+/// The result of appending a record to the audit chain: the new head, and the row that the caller must store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Appended {
     /// The new end of the chain.
@@ -64,8 +65,8 @@ pub struct Appended {
     pub row: Row,
 }
 
-/// A cut removes old records from the chain. The caller must first store the new rows, and then remove the old keys.
-/// The two steps need not be atomic.
+/// The changes to the store that remove the oldest records from an audit chain. Such a removal is called a *cut*. The
+/// caller must first store the new rows, and then remove the old keys. The two steps need not be atomic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cut {
     /// The new start of the chain.
@@ -74,7 +75,7 @@ pub struct Cut {
     pub base_row: Row,
     /// The record about this cut.
     pub record: Appended,
-    /// The indexes of the first and the last removed record.
+    /// The index of the first record to remove.
     pub first: u64,
     /// The index of the last record to remove.
     pub last: u64,
@@ -87,7 +88,7 @@ impl Cut {
     }
 }
 
-/// The cut was refused. Nothing was changed.
+/// The reason why old records cannot be removed from the audit chain up to a given signed head. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CutError {
     /// Another node signed the head.

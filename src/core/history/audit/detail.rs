@@ -1,4 +1,5 @@
-//! The detail of a record is a JSON value of limited size. Equal values are always encoded as the same text.
+//! The *detail* of an audit record holds the further facts about its event, as a JSON value of limited size. Equal
+//! values are always encoded as the same text.
 //!
 //! The audit itself reads only the JSON keys that are defined below. All other keys are for human readers.
 

@@ -1,4 +1,4 @@
-//! Exports a chain as JSON lines, with everything that is needed to verify it elsewhere.
+//! Exports an audit chain as JSON lines, with everything that is needed to verify it elsewhere.
 
 use std::fmt;
 use std::iter::Peekable;

@@ -10,7 +10,8 @@ use super::patterns::Flapping;
 /// The maximum number of bytes that a report shows of a flapping value.
 const SHOWN_BYTES_MAX: usize = 200;
 
-/// A value that a field had. It is identified by its hash, and only its beginning is stored.
+/// A value that a field had, as the detector of flapping remembers it: a hash for comparisons, and the beginning of its
+/// text for the report.
 #[derive(Clone, Debug)]
 pub(super) struct ObservedValue {
     hash: u64,
@@ -25,7 +26,8 @@ impl ObservedValue {
     }
 }
 
-/// The latest values of one field.
+/// Detects flapping in one field. It remembers the field's last two values, and counts how often in a row the field has
+/// changed back to the previous one.
 #[derive(Clone, Debug)]
 pub(super) struct FlapDetector {
     last: ObservedValue,

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 /// length, they take 34 MB.
 pub const KEYS_MAX: usize = 16_384;
 
+/// A Misra-Gries summary: approximate counts of the most frequent keys, in limited memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrequentKeys<K> {
     counts: BTreeMap<K, u64>,

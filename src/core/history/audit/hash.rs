@@ -6,7 +6,8 @@ use crate::clock::NodeId;
 /// A blake3 hash.
 pub type Hash = [u8; 32];
 
-/// The purpose of a hash. Its tag is hashed first. Each tag ends with a zero byte, so no tag is a prefix of another.
+/// The purpose of a hash in the audit, for domain separation. The tag is hashed before the data, so a hash for one
+/// purpose is never valid for another. Each tag ends with a zero byte, so no tag is a prefix of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tag {
     /// The `previous` hash of a chain's first record.

@@ -1,4 +1,5 @@
-//! Imports an exported chain. This module defines the result and the errors. [`reader`](super::reader) reads the lines.
+//! Imports and verifies an audit chain that a node has exported as JSON lines. This module defines the result and the
+//! errors. [`reader`](super::reader) reads the lines.
 
 use super::chain::Head;
 use super::finding::{Finding, Report};
@@ -13,7 +14,7 @@ use crate::clock::NodeId;
 /// records.
 pub const SIGNED_HEADS_MAX: usize = 65_536;
 
-/// A chain that was read completely and has no damage.
+/// The result of a successful import: an exported audit chain that was read completely and has no damage.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Imported {
     /// The node that wrote the chain.
@@ -28,7 +29,7 @@ pub struct Imported {
     pub report: Report,
 }
 
-/// The import failed. The caller must discard all rows that it has received.
+/// The reason why an exported audit chain cannot be imported. The caller must discard all rows that it has received.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {

@@ -1,4 +1,5 @@
-//! An index that stores a digest of each record. Queries use it to skip most records that do not match.
+//! An in-memory index for queries over the audit. It stores a *digest* of each record: its time, its kind, and hashes
+//! of its names. Queries use the digests to skip most records that do not match.
 //!
 //! A digest takes at most 40 bytes, so a million digests take at most 40 MB. Every query scans all digests, whatever
 //! its conditions are. Scanning a million digests takes about 8 ms. An ordered map would take as much memory, but would
@@ -18,7 +19,8 @@ pub const INDEX_RECORDS_MAX: usize = 1 << 20;
 /// The maximum length of a gap that is filled with placeholder digests. A longer gap clears the index.
 const GAP_MAX: u64 = 4_096;
 
-/// The conditions of a query, hashed. `None` means no condition.
+/// The conditions of an audit query, with names hashed as in the index, so that they can be compared with the digest of
+/// each record. `None` means no condition.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Probe {
     pub conflict: Option<u32>,
@@ -41,6 +43,7 @@ pub(super) fn bit_of(kind: Kind) -> u16 {
     1 << (kind.code() - 1)
 }
 
+/// What the index keeps of one audit record: its time, its kind, and hashes of its names.
 #[derive(Clone, Copy, Debug)]
 struct Digest {
     at_ms: u64,
@@ -83,7 +86,8 @@ impl Digest {
     }
 }
 
-/// The digests of the newest records, without a gap.
+/// An in-memory index that lets a query skip most audit records without reading them. It holds a small digest of each
+/// of the newest records, without a gap.
 #[derive(Clone, Debug)]
 pub struct Index {
     /// The index of the record that belongs to the first digest.

@@ -1,4 +1,5 @@
-//! A mark identifies the state before a change. If a change can be undone, its record contains a mark.
+//! Rollback points in the audit. If a change can be undone, its audit record contains a *mark*: the timestamp and the
+//! version vector of the state just before the change.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ use crate::clock::{HybridTime, ReplicaId};
 /// detail. If the clock has more replicas, the mark contains only the time.
 pub const MARK_REPLICAS_MAX: usize = 512;
 
-/// A state to go back to.
+/// Identifies the state just before a recorded change, by its timestamp and its version vector, so that the change can
+/// be rolled back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mark {
     /// The stamp of the marked moment.
@@ -50,7 +52,7 @@ impl Mark {
     }
 }
 
-/// A record whose change can be undone, together with its mark.
+/// An audit record of a change that can be undone, together with the mark of the state before that change.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RollbackPoint {
     /// The change that the point precedes.

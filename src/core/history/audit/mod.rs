@@ -10,7 +10,7 @@
 //! |---|---|
 //! | [`record`], [`detail`] | a record, its limits and its encoding |
 //! | [`chain`], [`row`] | appending to a chain, loading it, and its keys on disk |
-//! | [`signed_head`], [`retention`] | signed chain heads, and removing old records so that the rest can still be verified |
+//! | [`signed_head`], [`retention`] | signed chain heads; removing old records so that the rest stays verifiable |
 //! | [`verify`](mod@verify), [`walk`], [`finding`] | detecting deleted, edited, exchanged and cut-off records |
 //! | [`index`], [`query`] | finding records |
 //! | [`survey`], [`patterns`], [`frequent`] | frequent, recurring and flapping conflicts, and how they were settled |

@@ -1,8 +1,10 @@
-//! The input and the result of a [`survey`](super::survey).
+//! The input and the result of a [`survey`](super::survey), which searches the audit for frequent, recurring and
+//! flapping conflicts.
 
 pub use folkmoot_base::audit::{Count, FieldCount, Flapping, PairCount, Patterns};
 
-/// The records to examine, and the thresholds for patterns.
+/// The parameters of a search for patterns of conflicts in the audit: the time range of the records to examine, and the
+/// thresholds from which a field counts as recurring or flapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Window {

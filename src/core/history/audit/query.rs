@@ -15,7 +15,8 @@ pub const PAGE_BYTES_MAX: usize = 4 << 20;
 /// records outside the index could read the whole disk.
 pub const PAGE_READS_MAX: usize = 20_000;
 
-/// The conditions for records. An absent condition matches all records.
+/// A search in the audit: the conditions that records must meet, and the page to return. An absent condition matches
+/// all records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Query {
     /// Selects the records about the conflict with this id.
@@ -44,7 +45,7 @@ pub struct Query {
     pub cursor: Option<u64>,
 }
 
-/// A part of the matching records.
+/// One page of the audit records that match a [`Query`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Page {
     /// The matching records.
@@ -130,7 +131,7 @@ impl Query {
     }
 }
 
-/// The records of joins and ends have the members in `name` or `names`.
+/// True if the record is about this host. The records of members that join or leave have them in `name` or `names`.
 fn is_about(record: &RecordRef<'_>, host: &str) -> bool {
     let names_it = |value: &Value| value == host || value.as_array().is_some_and(|all| all.iter().any(|it| it == host));
     matches!(record.kind, Kind::MemberChanged | Kind::VmMoved | Kind::Alert)

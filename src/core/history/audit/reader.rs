@@ -12,8 +12,9 @@ use super::walk::Walk;
 use crate::clock::NodeId;
 use crate::document::json;
 
-/// Returns the newest stored record of a node's chain. The import must contain the same record. If this function
-/// returns an error, the import is refused.
+/// A callback that returns the newest record of a node's audit chain that an earlier import has stored. The new import
+/// must contain the same record, so that it cannot hide earlier ones. If the callback returns an error, the import is
+/// refused.
 pub(super) type StoredHead<'a> = &'a dyn Fn(&NodeId) -> Result<Option<Head>, ImportError>;
 
 pub(super) struct Reader<I> {

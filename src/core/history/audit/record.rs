@@ -1,4 +1,4 @@
-//! A record and its encoding.
+//! A record of the audit log, which describes one event, and its encoding.
 //!
 //! ```text
 //! row   body | hash (32)          hash = blake3(tag of a record, body)
@@ -21,7 +21,7 @@ const VERSION: u8 = 1;
 /// The maximum length of an actor, conflict id, document name or field. A document's name has up to 577 bytes.
 pub const TEXT_BYTES_MAX: usize = 1024;
 
-/// The content of a record, before it has a place in the chain.
+/// The description of an event for the audit, before it is appended to the chain and gets its index and its hashes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
     /// Milliseconds since the Unix epoch, by this node's clock. If the clock is wrong, so is this time.
@@ -97,7 +97,8 @@ fn bounded(text: &str) -> std::borrow::Cow<'_, str> {
     format!("{start}{mark}").into()
 }
 
-/// A stored record whose hash was checked.
+/// A record of the audit log: one event, with its place in the hash chain. It was read from the store, and its hash was
+/// checked.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Record {
     /// The position in the chain, starting at 0.

@@ -1,4 +1,4 @@
-//! Removes old records. The remaining records can still be verified.
+//! Removes old records from an audit chain in such a way that the remaining records can still be verified.
 //!
 //! Records are only removed up to a signed head. That head becomes the *base* of the chain, and the first remaining
 //! record refers to its hash. The node adds a second signature to the base, with a separate tag. Signed heads are
@@ -64,7 +64,7 @@ impl Base {
     }
 }
 
-/// The limits for the age and the number of records.
+/// Says how long the audit keeps its records, and how many of them at most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     /// When a signed head reaches this age, the records that it covers are removed. Choose twice the age of the oldest

@@ -21,7 +21,8 @@ pub type Sign<'a> = &'a dyn Fn(&[u8; 32]) -> [u8; 64];
 /// Verifies that a node signed 32 bytes.
 pub type Check<'a> = &'a dyn Fn(&NodeId, &[u8; 32], &[u8; 64]) -> bool;
 
-/// A node's signed statement that its chain has a certain record.
+/// A node's signed statement that its audit chain has a record with this index and hash. Other nodes keep it, so that
+/// the signer cannot change this record or an earlier one without being detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SignedHead {
     /// The node that wrote the chain.

@@ -24,7 +24,8 @@ const NODES_MAX: usize = 8;
 /// The maximum length of a node's or strategy's name. A printed node id has 52 bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// Collects records and computes their patterns.
+/// Takes audit records one by one, and computes statistics about their conflicts: which are frequent, which recur or
+/// flap, and how they were resolved.
 #[derive(Clone, Debug)]
 pub struct Survey {
     window: Window,

@@ -1,4 +1,5 @@
-//! Verifies chains.
+//! Verifies an audit chain against its own hashes and its signed heads, to detect records that were deleted, edited,
+//! replaced, reordered or cut off.
 
 use super::finding::Report;
 use super::signed_head::{Check, SignedHead};

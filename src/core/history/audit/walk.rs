@@ -14,7 +14,8 @@ use super::row::{BASE_KEY, index_of};
 use super::signed_head::{Check, SignedHead};
 use crate::clock::NodeId;
 
-/// Takes the rows one by one and returns a report at the end.
+/// Verifies an audit chain in a single pass. It takes the stored rows one by one, checks their hashes and the signed
+/// heads, and returns a report of all damage at the end.
 pub struct Walk<'a> {
     node: NodeId,
     check: Check<'a>,

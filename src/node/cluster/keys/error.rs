@@ -7,7 +7,8 @@ pub(super) const ROTATED: &str = "the cluster key was rotated, and this node has
                                   another member. Write the string into the join file of this node, or give it to \
                                   --join. Then restart this node";
 
-/// After any of these errors, the cluster still uses the same key.
+/// The reason why an operation on the cluster key failed, such as a rotation or the making of a join string. After any
+/// of these errors, the cluster still uses the same key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeysError {

@@ -1,7 +1,9 @@
-//! Spreads keys, and the knowledge of who has them, over links. Nothing here touches the network or the disk.
+//! The gossip protocol that spreads new cluster keys during a rotation, and tells each node which keys the others have.
+//! Nothing here touches the network or the disk.
 //!
 //! Each node keeps a table with the [`Holding`] of every member, and sends the changed rows to its neighbours. It sends
-//! a key to each neighbour that is a recipient and lacks the key. So both also reach members without a direct link.
+//! a key to each neighbour that is among the key's recipients and lacks the key. So both the rows and the keys also
+//! reach members without a direct link.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +24,8 @@ const ROWS_MAX: usize = 4_096;
 /// forger could use up all numbers. The limit grows every second, so the next rotation can exceed any forged number.
 const NUMBERS_AHEAD_MAX: u64 = 1_000;
 
-/// The keys that a node has on its disk.
+/// The ids of the cluster keys that one node has on its disk: the key in use, and the newest one. Nodes gossip these
+/// ids, so that a rotation can tell who has received its key and who has switched to it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Holding {
     pub current: KeyId,
@@ -46,6 +49,7 @@ impl Holding {
     }
 }
 
+/// A message of the gossip about cluster keys: changed rows of the table of who has which key, or a key itself.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Message {
     Holdings(Vec<(NodeId, Holding)>),
@@ -67,6 +71,8 @@ impl Message {
     }
 }
 
+/// One node's state in the gossip about cluster keys: who has which key, what was sent on each link, and the keys that
+/// have just arrived.
 #[derive(Debug, Default)]
 pub(super) struct Gossip {
     /// Each holding, with the value of `changes` after its last change.
@@ -77,6 +83,7 @@ pub(super) struct Gossip {
     received: Vec<Key>,
 }
 
+/// What this node has already sent on one link: the table up to this value of `Gossip::changes`, and these keys.
 #[derive(Debug, Default)]
 struct Sent {
     changes: u64,

@@ -13,10 +13,11 @@ use super::{Keeper, KeysError, ROTATED};
 use crate::data::DataNode;
 use crate::net;
 
-/// A string names at most this many members. With more, it would only get longer.
+/// A join string has the addresses of at most this many members. With more, it would only get longer.
 const MEMBERS_MAX: usize = 5;
 
-/// The cluster key. Only nodes with this key can connect.
+/// Manages the cluster key, the shared secret without which a node cannot connect. This handle makes join strings,
+/// shows which members have which key, and rotates the key.
 #[derive(Clone, Debug)]
 pub struct Keys {
     pub(in crate::cluster) node: DataNode,

@@ -23,15 +23,16 @@ pub(super) const ADDRESSES_MAX: usize = 16;
 /// Enough for [`ADDRESSES_MAX`] addresses with the longest host names.
 const TEXT_BYTES_MAX: usize = 8 << 10;
 
-/// Addresses of members, the id of their cluster, and its key. **Its holder can become a member.** Only
-/// [`JoinString::reveal`] returns the text. `Debug` and `Serialize` hide the secrets.
+/// The secret invitation with which a host joins a cluster. It has addresses of members, the id of the cluster, and the
+/// cluster key. **Its holder can become a member.** Only [`JoinString::reveal`] returns the text. `Debug` and
+/// `Serialize` hide the secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinString {
     pub(super) target: Target,
     pub(super) key: Key,
 }
 
-/// The public part of a join string.
+/// The part of a join string that is not secret: the cluster to join, and the addresses to dial.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Target {
     pub cluster: ClusterId,
@@ -40,7 +41,8 @@ pub(crate) struct Target {
     pub addresses: Vec<String>,
 }
 
-/// No message contains any part of the string.
+/// The reason why a join string could not be parsed or made. No message contains any part of the string, because the
+/// string is a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinStringError {

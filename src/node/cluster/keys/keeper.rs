@@ -1,4 +1,5 @@
-//! Keeps the keys of a running node. Every change goes to the disk first, then to the transport, then to the peers.
+//! Holds the cluster keys of a running node, and runs the background task that exchanges them with the peers. Every
+//! change of the keys goes to the disk first, then to the transport, then to the peers.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -27,6 +28,7 @@ const GREETING_TIME: Duration = Duration::from_secs(2);
 /// The interval at other times.
 const IDLE_EVERY: Duration = Duration::from_secs(4);
 
+/// Owns the keyring of a running node, and its state in the gossip about keys.
 pub(crate) struct Keeper {
     /// The keys as they are on the disk.
     pub(super) ring: RwLock<Keyring>,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::secret::Secret;
 
+/// One generation of the cluster key, with the seed from which the API derives its certificate authority.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Key {
     /// The first key of a cluster has the number 1. Each rotation takes a higher number.

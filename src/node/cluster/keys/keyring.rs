@@ -1,4 +1,5 @@
-//! All that a node stores in `cluster.keys`.
+//! The keyring of a node: its current cluster key, the keys of unfinished rotations, and the retired keys. The node
+//! stores the keyring in the file `cluster.keys` of its data directory.
 
 use folkmoot_core::clock::ClusterId;
 use folkmoot_core::document::codec::decode_serde;
@@ -12,9 +13,11 @@ use crate::store::{DataDir, DataDirError};
 
 /// Each interrupted rotation leaves one next key, until a later rotation succeeds.
 pub(super) const NEXT_MAX: usize = 4;
-/// A node that missed more rotations than this gets no notice. Each retired key adds about 1 µs to a refusal.
+/// Retired keys let this node tell a peer that its key is old. A peer that missed more rotations than this gets no such
+/// notice. Each retired key adds about 1 µs to the refusal of a connection.
 const RETIRED_MAX: usize = 32;
 
+/// The cluster keys of a node, and the cluster that they belong to. This is the content of the file `cluster.keys`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Keyring {
     /// The CA seed of a node without a cluster key.

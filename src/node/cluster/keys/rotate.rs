@@ -42,7 +42,7 @@ const DETOUR_WAIT: Duration = Duration::from_secs(1);
 /// The time for a reachable member to store a change and to answer.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
-/// The kind of a rotation.
+/// The kind of a rotation of the cluster key: what it replaces, and whether it shuts a node out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rotate {

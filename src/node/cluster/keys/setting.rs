@@ -1,10 +1,10 @@
-//! The setting `join`.
+//! Parses the setting `join`, which tells a node how to find its cluster: by a member's address, or by a join string.
 
 use serde::Serialize;
 
 use super::{JoinString, JoinStringError};
 
-/// A value of the setting `join`.
+/// A value of the setting `join`, which tells a node how to find the cluster that it should join.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum Join {

@@ -1,4 +1,5 @@
-//! Chooses the keys with which a node starts.
+//! Chooses the cluster key with which a node starts: the stored key, the key of a join string, an imported swarm key,
+//! or a new one. Refuses to start if the settings name another cluster than the node's data.
 
 use std::path::Path;
 
@@ -22,7 +23,7 @@ pub fn has_remote_peers(data_dir: &Path) -> bool {
     data_dir.join(REMOTE_MARKER).exists()
 }
 
-/// The settings that decide which key a node uses.
+/// The settings that decide which cluster key a starting node uses, and whether it needs one.
 pub(crate) struct Sources {
     pub string: Option<JoinString>,
     pub swarm_key: Option<Secret>,
@@ -32,7 +33,8 @@ pub(crate) struct Sources {
     pub joins: bool,
 }
 
-/// The keys of a node that is starting. Nothing is stored before [`Start::save`].
+/// The cluster keys of a node that is starting, while they are chosen from its settings and its stored keyring. Nothing
+/// is stored before [`Start::save`].
 pub(crate) struct Start {
     sources: Sources,
     stored: Option<Keyring>,

@@ -1,5 +1,5 @@
-//! Lists the current conflicts, the ledger of concurrent values, and the active policies. Shows the effect of another
-//! policy on the current conflicts.
+//! Lists the current conflicts, the active policies that choose their resolvers, and the *ledger*, which is this node's
+//! log of values that were written concurrently. Also previews the effect of another policy on the current conflicts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,8 @@ use super::{COLLECTION, DataSources, ResolveError};
 use crate::Node;
 use crate::data::DataNode;
 
-/// The conflicts that one node sees, and the policies that resolve them.
+/// Lists, resolves and reopens the conflicts that one node sees, and shows the policies that resolve them
+/// automatically.
 #[derive(Clone, Debug)]
 pub struct Conflicts {
     pub(super) node: DataNode,

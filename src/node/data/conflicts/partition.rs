@@ -1,4 +1,6 @@
-//! Resolves all [write conflicts](folkmoot_fleet::partitions::conflicts) of a partition by one rule.
+//! Lists past network partitions, and resolves all [write conflicts](folkmoot_fleet::partitions::conflicts) between the
+//! sides of one partition in bulk. The caller chooses which writes win: those of the majority, those of a named side,
+//! or the newest.
 
 use std::sync::Arc;
 
@@ -24,7 +26,8 @@ use crate::runtime::shared::block_in_place;
 const PAGE_LEN: usize = 256;
 const PAGE_BYTES: usize = 4 << 20;
 
-/// After `Write`, some conflicts may be resolved. After any other error, nothing was written.
+/// The reason why the conflicts of a network partition were not all resolved. After the variant `Write`, some conflicts
+/// may be resolved. After any other error, nothing was written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PartitionError {
@@ -51,7 +54,8 @@ pub enum PartitionError {
     Write(#[from] WriteError),
 }
 
-/// A conflict, with its document as it was at the end of the partition.
+/// A conflict between the sides of a network partition, found in the history, with its document as it was at the end of
+/// the partition.
 struct Found {
     address: Address,
     document: Document,
@@ -61,14 +65,15 @@ struct Found {
     conflict: WriteConflict,
 }
 
+/// The way to make the chosen side win one conflict of a partition.
 enum Action {
     /// Resolves a listed conflict, which records a decision.
     Resolve(String, Resolution),
     Write(DocumentWrite),
 }
 
-/// Reports on finished partitions. All nodes return the same report. See
-/// [`folkmoot_fleet::partitions`].
+/// Lists the reports on network partitions that have healed, and resolves the conflicts between their sides. All nodes
+/// return the same report. See [`folkmoot_fleet::partitions`].
 #[derive(Clone, Debug)]
 pub struct Partitions {
     node: DataNode,

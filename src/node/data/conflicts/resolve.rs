@@ -54,13 +54,15 @@ pub struct Resolved {
     pub receipt: Option<Receipt>,
 }
 
+/// What to write into the field or map key that has a conflict: one value, or several concurrent values that reopen the
+/// conflict.
 enum Change {
     /// Sets the value, whatever the register contains.
     Set(Json),
     Siblings(Vec<Json>),
 }
 
-/// A value to restore.
+/// A value that lost a conflict and that an undo writes back, with its conflict and the record of the undo.
 struct Overruled {
     conflict: Conflict,
     dot: Option<String>,

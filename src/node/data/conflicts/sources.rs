@@ -10,8 +10,10 @@ use parking_lot::Mutex;
 
 use crate::runtime::sources::DataSources;
 
-/// The `over` collection of each current conflict that has one, by the conflict's id. A conflict ends a moment after
-/// its rule is removed. In that moment, the schema no longer names the collection.
+/// Remembers the second collection whose data a conflict shows, by the conflict's id, because the API needs it to
+/// decide who may see the conflict. Usually this is the `over` collection of a broken rule, whose documents the rule
+/// counts. The schema alone is not enough: a conflict ends a moment after its rule is removed, and in that moment the
+/// schema no longer names the collection.
 #[derive(Debug, Default)]
 pub(crate) struct OverConflicts(Mutex<BTreeMap<String, String>>);
 

@@ -1,4 +1,5 @@
-//! What a node remembers about conflicts, outside the replica.
+//! Follows the conflicts that the replica reports. Passes them to the watches, and keeps the counts for the metrics and
+//! for the alert about recurring conflicts.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,6 +14,7 @@ use super::sources::OverConflicts;
 use crate::runtime::driver::ConflictEvent;
 use crate::runtime::handle::Runtime;
 
+/// What a node remembers about conflicts outside the replica, for permissions, metrics and alerts.
 #[derive(Debug, Default)]
 pub(crate) struct Tracker {
     over: OverConflicts,
@@ -21,7 +23,8 @@ pub(crate) struct Tracker {
     recurrences: Mutex<Recurrences>,
 }
 
-/// A request that brings back earlier values.
+/// The kind of a request that brings back earlier values: the undo of an overruled value, the reopening of a conflict,
+/// or a restore from the history. It is the label of the metric that counts these requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Recovery {
     Undo,

@@ -1,4 +1,6 @@
-//! The documents that the reader of a filtered watch holds, if it has received all events.
+//! The node's record of which documents it has sent to the reader of a filtered watch, with a hash of each. The watch
+//! compares this *mirror* with the current state to find its next event. An undo log of the last events lets a reader
+//! that has lost some of them resume.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -11,7 +13,7 @@ const UNDO_MAX: usize = 65_536;
 /// takes 48 bytes and a name.
 const UNDO_SHARED: usize = 1 << 20;
 
-/// The size of all mirrors of a node.
+/// Counts what all filtered watches of a node hold in memory together, so that they can share one limit.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     pub documents: AtomicUsize,
@@ -20,7 +22,8 @@ pub(super) struct Usage {
     events: AtomicUsize,
 }
 
-/// Counts other memory of a watch as a number of documents, until this value is dropped.
+/// Charges other memory of a filtered watch, such as its parsed filter, to the node's limit on watched documents. The
+/// memory counts as a number of documents, until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Weight {
     documents: usize,
@@ -40,6 +43,8 @@ impl Drop for Weight {
     }
 }
 
+/// The documents that the reader of a filtered watch holds if it has received all events, and an undo log of the last
+/// events.
 #[derive(Debug)]
 pub(super) struct Mirror {
     /// The hash of each document, as it was sent.
@@ -55,6 +60,7 @@ pub(super) struct Mirror {
     usage: Arc<Usage>,
 }
 
+/// What is needed to take back one event of a filtered watch.
 #[derive(Debug)]
 enum Undo {
     /// The name of a document, and its hash before the event.

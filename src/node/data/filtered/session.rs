@@ -1,7 +1,8 @@
-//! The state of one filtered watch. It chooses the next document to check, and compares it with the mirror.
+//! The state of one filtered watch. It chooses the next document to check, and compares it with the *mirror*, which
+//! records what the reader was sent. Each difference becomes an event.
 //!
-//! Usually the ring names the changed documents. A scan checks all documents instead: at the start, after the ring has
-//! dropped a change, and after a schema or a policy has changed.
+//! Usually the node's ring buffer of recent changes names the documents to check. A scan checks all documents instead:
+//! at the start, after the ring has dropped a change, and after a schema or a policy has changed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -30,7 +31,7 @@ const BUSY_MAX: Duration = Duration::from_millis(2);
 /// work here, because every filter is slow on a busy host.
 const CHEAP_STEPS_MAX: u64 = STEPS_MAX / 50;
 
-/// The documents that a reader wants to watch.
+/// The request for a filtered watch: the names and the filter that select the documents, and who may read them.
 #[derive(Clone)]
 pub struct Interest {
     /// Starts with a collection and a slash.
@@ -51,6 +52,7 @@ impl fmt::Debug for Interest {
     }
 }
 
+/// The state of one filtered watch. It outlives the reader's connection, so that the reader can resume.
 #[derive(Debug)]
 pub(super) struct Session {
     interest: Interest,
@@ -70,7 +72,8 @@ pub(super) struct Session {
     steps: u64,
 }
 
-/// The progress of a scan. Each part continues after a name.
+/// The phase of a filtered watch's scan of all documents. The scan first checks the documents that the reader already
+/// has, and then the collection. Each phase holds the name after which it continues.
 #[derive(Debug)]
 enum Scan {
     /// Finds the documents that have left or changed.
@@ -80,6 +83,7 @@ enum Scan {
     Done,
 }
 
+/// The result of one step of a filtered watch, which tells its stream what to do next.
 #[expect(clippy::large_enum_variant, reason = "most values are events, and none is stored")]
 pub(super) enum Progress {
     /// An event and its number.
@@ -145,7 +149,8 @@ impl Session {
         Ok(Progress::Busy)
     }
 
-    /// The ring has every change that the scan may miss, because the position is taken first.
+    /// Starts a scan of all documents. The position in the ring is taken first, so the ring has every change that the
+    /// scan may miss.
     fn start_scan(&mut self, node: &DataNode) {
         (self.count, self.scan) = (node.inner.ring.count(), Scan::Mirror(None));
     }

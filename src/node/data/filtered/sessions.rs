@@ -1,4 +1,5 @@
-//! Keeps the sessions of a node's filtered watches, also for a while after their connections broke.
+//! The table of a node's filtered watches. It keeps the state (*session*) of each watch, also for a while after the
+//! reader's connection broke, so that the reader can resume. All sessions share one memory limit.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -49,7 +50,8 @@ struct Kept {
     idle_since: Instant,
 }
 
-/// The node keeps a session as long as it has a `Reader`.
+/// A stream's handle on the session of its filtered watch. The node keeps a session as long as it has a `Reader`. Once
+/// the last one is dropped, the session is idle, and the node may forget it.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub node: DataNode,

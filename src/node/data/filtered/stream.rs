@@ -1,4 +1,5 @@
-//! Opens and resumes a filtered watch.
+//! Opens and resumes a filtered watch: a stream of events that say when a document begins to match a filter, changes,
+//! or stops matching.
 
 use std::sync::Arc;
 
@@ -50,7 +51,8 @@ pub enum FilterEvent<T = ResolvedDocument> {
     },
 }
 
-/// Events with their positions. The stream ends after an error, or if another stream resumes the watch.
+/// The stream of a filtered watch. Each event comes with the position from which the watch can be resumed. The stream
+/// ends after an error, or if another stream resumes the watch.
 pub type FilterEvents = BoxStream<'static, Result<(Position, FilterEvent), WatchError>>;
 
 impl<T> FilterEvent<T> {

@@ -1,4 +1,5 @@
-//! Keeps the orders of sorted lists between their pages. A *cursor* is one such order, with a random id.
+//! Server-side cursors for paging through sorted search results. A *cursor* has a random id, and keeps the document
+//! names of one result in their order. So later pages neither repeat nor skip a document whose sort key has changed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,7 +17,7 @@ const BYTES_MAX: usize = 256 << 20;
 /// The maximum number of cursors. Each use searches them all.
 const CURSORS_MAX: usize = 4_096;
 
-/// The names of a sorted list.
+/// The document names of a sorted search result, in their order. A cursor keeps them between pages.
 #[derive(Debug)]
 pub(super) struct Order {
     pub names: Vec<Arc<str>>,
@@ -31,7 +32,8 @@ impl Order {
     }
 }
 
-/// The place in a cursor at which a page starts. Using it does not move the cursor, so a client can repeat a request.
+/// The page token of a sorted search: the id of a cursor, and the index in it at which the page starts. Using the token
+/// does not move the cursor, so a client can repeat a request.
 pub(super) struct Position {
     pub id: u64,
     pub at: usize,

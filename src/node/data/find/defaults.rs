@@ -11,7 +11,8 @@ use folkmoot_fleet::tasks;
 use folkmoot_fleet::tasks::{TaskState, is_task};
 use serde_json::{Value as Json, json};
 
-/// A document in which a missing field has its default.
+/// Wraps a document for a query, so that a field that a task does not store reads as its built-in default. For example,
+/// a missing `state` reads as `pending`.
 pub(crate) struct WithDefaults<'a>(pub &'a dyn Fields);
 
 impl Fields for WithDefaults<'_> {
@@ -29,7 +30,7 @@ impl Fields for WithDefaults<'_> {
     }
 }
 
-/// A document whose fields a query can also name by their former names.
+/// Wraps a document for a query, so that a field that the schema has renamed is also found under its former names.
 pub(crate) struct WithFormerNames<'a>(pub &'a dyn Fields, pub &'a Schema);
 
 impl Fields for WithFormerNames<'_> {
@@ -47,7 +48,8 @@ impl Fields for WithFormerNames<'_> {
     }
 }
 
-/// An index has only the stored values. So a query must not use the index of such a path.
+/// True if queries see a default for this path. An index has only the stored values, so a query must not use the index
+/// of such a path.
 pub(super) fn has_default(collection: &str, path: &Path) -> bool {
     path.field().is_some_and(|field| default_of(collection, field).is_some())
 }

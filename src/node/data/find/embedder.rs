@@ -26,8 +26,9 @@ const LONG_WAIT: Duration = Duration::from_secs(20);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// The URL of an OpenAI-compatible API, `#`, and the name of a model: `http://127.0.0.1:11434/v1#all-minilm`. A
-/// password in the URL is sent as the API key. Neither the password nor the query is ever printed.
+/// The service that turns texts into embedding vectors. It is written as the URL of an OpenAI-compatible API, `#`, and
+/// the name of a model: `http://127.0.0.1:11434/v1#all-minilm`. A password in the URL is sent as the API key. Neither
+/// the password nor the query is ever printed.
 #[derive(Clone)]
 pub struct EmbeddingsEndpoint {
     url: Url,
@@ -35,7 +36,7 @@ pub struct EmbeddingsEndpoint {
     key: Option<String>,
 }
 
-/// The reason why a text got no vector. Nothing was changed.
+/// The reason why no embedding vector could be computed for a text. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EmbedError {

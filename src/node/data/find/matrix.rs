@@ -1,7 +1,9 @@
-//! Keeps a compressed copy of the embeddings in one field of a collection.
+//! The in-memory index for vector search. A *matrix* is a compressed copy of the embeddings in one field of a
+//! collection, and gives an upper bound for each document's similarity to a query.
 //!
-//! Writes do nothing for this copy. Each search first brings it up to date, from the ring of changed names. It reads
-//! all documents instead at the first search, after the ring has dropped a change, and after a new schema or policy.
+//! Writes do not update a matrix. Instead each search first brings it up to date, from the node's ring buffer of
+//! changed document names. The search reads all documents if it is the first one, if the ring has dropped a change, or
+//! after a new schema or policy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -20,7 +22,7 @@ use super::walk::{Copied, Slices, Walk};
 /// each document. So it needs less memory than its documents.
 const MATRICES_MAX: usize = 32;
 
-/// The matrices of a node.
+/// A node's bounded cache of matrices. A [`Matrix`] has the compressed embeddings of one field, for vector search.
 ///
 /// A new matrix replaces the one with the lowest *worth*: its number of rows, plus the floor at its last use. The floor
 /// is the worth of the last matrix that was dropped. So searches in empty or small fields do not push out a large
@@ -61,6 +63,7 @@ impl Kept {
     }
 }
 
+/// The compressed embeddings in one field of a collection, with one row for each document.
 #[derive(Debug)]
 pub(super) struct Matrix {
     collection: String,
@@ -72,11 +75,13 @@ pub(super) struct Matrix {
     rows: RwLock<BTreeMap<Arc<str>, Row>>,
 }
 
+/// Says up to which change of the documents and the schemas a matrix is current.
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
     /// The rows include all changes up to this position in the ring.
     count: u64,
-    /// See [`Schemas::rule_changes`](folkmoot_core::engine::schemas::Schemas::rule_changes). `None` before the first update.
+    /// See [`Schemas::rule_changes`](folkmoot_core::engine::schemas::Schemas::rule_changes). `None` before the first
+    /// update.
     rule_changes: Option<u64>,
     /// Counts the updates that were started.
     round: u64,
@@ -91,7 +96,8 @@ struct Row {
     round: u64,
 }
 
-/// The result of a scan.
+/// The candidates of a vector search, from a scan of a matrix. They are ranked by their *bounds*: the highest
+/// similarity to the query that each document can have, given its compressed embeddings.
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
     /// The documents with the highest bounds, in descending order.

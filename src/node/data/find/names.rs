@@ -1,4 +1,5 @@
-//! Parses the texts of a query, and refuses the name of a field that does not exist. Also warns of wrong types.
+//! Parses the filter and the field lists of a query, and catches likely mistakes. It refuses the name of a field that
+//! does not exist, and warns if the filter compares a field with a value of another type.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -16,7 +17,7 @@ const SAMPLE_FIELDS_MAX: usize = 200;
 /// A check of types reads at most this many documents. It usually ends at the first one.
 const TYPED_DOCUMENTS_MAX: usize = 64;
 
-/// The lists of fields in a query.
+/// The parsed field lists of a query: the fields to sort by, to return, and to count by.
 #[derive(Default)]
 pub(super) struct Columns {
     pub sort: Vec<Column>,

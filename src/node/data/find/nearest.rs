@@ -32,7 +32,7 @@ const SPARE_CANDIDATES_MAX: usize = 2_048;
 /// The maximum size of the fields of all results, as JSON. A page of a list has the same limit.
 pub(super) const RESULT_BYTES_MAX: usize = 16 << 20;
 
-/// The result of [`Node::nearest`].
+/// The documents that are most similar to a vector, as [`Node::nearest`] returns them.
 #[derive(Debug, Clone, Default)]
 pub struct Nearest {
     /// The score, the id and the contents of each document. The most similar document comes first.
@@ -71,7 +71,8 @@ impl DataNode {
     }
 }
 
-/// Excludes documents, in addition to the filter.
+/// Says which documents a vector search leaves out, even if they match its filter: the superseded ones, and those whose
+/// embeddings come from another model.
 struct Scope {
     /// The model that computed the vector of the query. The vectors of other models are not comparable.
     model: Option<String>,
@@ -135,7 +136,7 @@ fn explain(Ranking { ranked, misfit, .. }: &Ranking, field: &str, probe: &Probe)
     })
 }
 
-/// The best documents so far, with their exact scores.
+/// The top results of a vector search so far: at most `limit` documents, with their exact similarity scores.
 struct Best<'a> {
     field: &'a str,
     probe: &'a Probe,

@@ -1,4 +1,4 @@
-//! A query, its result, and the limits on running searches.
+//! The entry point of searches, and their public types: the query, the page to read, the result and the errors.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ impl From<&str> for Query {
     }
 }
 
-/// Says which page to read.
+/// Says which page of a search's results to read, and how large it may be.
 #[derive(Debug, Clone)]
 pub struct Paging {
     /// [`Found::next`] of the previous page.
@@ -83,7 +83,7 @@ impl Default for Paging {
     }
 }
 
-/// One page of results.
+/// One page of a search's results: the matching documents or their counts, and where the next page starts.
 #[derive(Debug, Clone, Default)]
 pub struct Found {
     /// The documents with their ids.

@@ -22,7 +22,8 @@ const PAGE_LEN_MAX: usize = 1_000;
 /// The maximum number of different values in a count. Their keys take at most 5 MB.
 pub(super) const GROUPS_MAX: usize = 10_000;
 
-/// The documents of a page, before they are read in full.
+/// Collects copies of the matching documents for one page of a search, up to a number and a size. The copies are
+/// decoded in full only when the page is complete.
 pub(super) struct Page {
     /// Each copy comes with the value of `after` that continues after it.
     copies: Vec<(Copied, String)>,
@@ -134,7 +135,8 @@ fn counts_of(index: &Index) -> Option<Vec<(Key, u64)>> {
     groups.map(|(key, documents)| (!key.is_unread()).then(|| (key.clone(), documents.len() as u64))).collect()
 }
 
-/// Keeps only the selected values, and the marks of their fields.
+/// Keeps only the selected values of a document. Also drops what is noted about the other fields, such as their
+/// siblings and whether they have expired.
 pub(super) fn select(walk: &Walk<'_>, id: &str, resolved: &mut ResolvedDocument, columns: &[Column]) {
     let ResolvedDocument { view, expired, stale, .. } = resolved;
     let (collection, schema) = (walk.collection, walk.node.schema_of(walk.collection));

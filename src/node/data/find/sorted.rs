@@ -1,7 +1,7 @@
-//! Pages in the order of field values.
+//! Makes the pages of a search that is sorted by field values.
 //!
 //! A write can change the place of a document in this order. So a page cannot simply start after the last value of the
-//! previous page: it would repeat or skip such a document. Instead the node keeps the order of the names.
+//! previous page: it would repeat or skip such a document. Instead the node keeps the order of the names in a cursor.
 //!
 //! Most clients read only the first page. So the first page sorts only its own documents. The request for the second
 //! page sorts all others, once.

@@ -1,4 +1,5 @@
-//! Gives searches their threads and their turns, so that no search or watch has to wait until a slow one ends.
+//! Schedules searches on blocking threads in time slices, called *turns*, so that no search or watch has to wait until
+//! a slow one ends. Only a few turns run at once.
 //!
 //! Every search starts with a *quick* turn. If it takes longer, it queues for a *slow* turn. After each slow turn, it
 //! goes to the end of this queue again. Filtered watches have their own two queues, and each of their steps is short.
@@ -28,7 +29,8 @@ const THREADS_MAX: usize = 128;
 /// The maximum number of large sorts at the same time. Each can take 128 MiB.
 const LARGE_SORTS_MAX: usize = 4;
 
-/// The state that all searches of a node share.
+/// The state that all searches of a node share: the semaphores that limit how many run at once, the cursors of sorted
+/// results, and the cached embeddings.
 #[derive(Debug)]
 pub(crate) struct Searches {
     pub(super) threads: Arc<Semaphore>,
@@ -59,8 +61,9 @@ impl Default for Searches {
     }
 }
 
-/// The right of a search to use a processor. Its thread also owns this value. So a stopped search keeps its turn until
-/// the thread has really ended.
+/// The permit of a search to use a processor for one time slice. The search calls [`Turn::check`] often, to give way to
+/// other searches and to notice that it was cancelled. The search's thread also owns this value, so a cancelled search
+/// keeps its permit until the thread has really ended.
 pub(crate) struct Turn {
     permit: Mutex<Option<OwnedSemaphorePermit>>,
     /// The queue for the next turn.

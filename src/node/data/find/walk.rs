@@ -34,12 +34,15 @@ const PAGE_COST: usize = 32;
 
 /// The name of a document, and a copy of it.
 pub(super) type Copied = (Arc<str>, Document);
-/// The keys that a document must have at a path.
+/// An indexed field, and the ranges in which its value must lie for a document to match. It lets a search skip
+/// documents with the help of the index.
 pub(super) type Restriction = (Path, Ranges);
-/// Gets each document that matches.
+/// The callback that a search calls for each matching document. It returns `Break` to end the search early.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(&Copied, &Reader<'_>) -> Result<ControlFlow<()>, FindError>;
+/// Copies of the candidates of a search, in batches that are small enough to copy under the replica's lock.
 pub(super) type Slices<'a> = Box<dyn Iterator<Item = Result<Vec<Copied>, FindError>> + 'a>;
 
+/// One search's pass over the documents of a collection, in the live state or in a past one.
 pub(super) struct Walk<'a> {
     pub node: &'a DataNode,
     pub collection: &'a str,

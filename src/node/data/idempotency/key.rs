@@ -1,4 +1,5 @@
-//! The fingerprint of an embedded write.
+//! Describes the writes of a call of `Node::write_once` as a stable text. The hash of this text is the request's
+//! fingerprint, which tells a true repeat from the reuse of an idempotency key for other writes.
 
 use folkmoot_core::document::Edit;
 use serde_json::{Value as Json, json};

@@ -4,16 +4,16 @@
 //! `idempotency`. So every disk and every node has both the write and its record, or neither. A node that has the
 //! record answers a repeat from it. A node that does not have the write yet applies the repeat again.
 //!
-//! The clients number their writes instead. Such a write takes the same path, but all writes of a client share one
-//! record.
+//! Folkmoot's client libraries give their writes sequence numbers instead of keys. Such a write takes the same path,
+//! but all writes of a client share one record.
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `key` | checks keys, and computes the fingerprint of a write |
+//! | `key` | describes writes as text, for their fingerprint |
 //! | `record` | writes and reads the record of one request |
 //! | `once` | runs a request, or replays its first answer. Start reading here |
 //! | `numbered` | issues tickets, and prepares the node for a numbered write |
-//! | `share` | limits the keys of one token |
+//! | `share` | limits the keys of one access token |
 //!
 //! [`upkeep::idempotency`](folkmoot_fleet::upkeep::idempotency) deletes old records.
 

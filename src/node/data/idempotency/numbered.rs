@@ -1,4 +1,6 @@
-//! Runs the rules of [`folkmoot_fleet::repeats`] on this node.
+//! Detects repeats of *numbered writes*: a client gets a ticket from this node, and gives each write a sequence number
+//! instead of an idempotency key. The rules are in [`folkmoot_fleet::repeats`]. This module issues the tickets, and
+//! prepares the node for such a write.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Runs a request with a key, or replays the answer of an earlier request with that key.
+//! Runs a request that has an idempotency key, or replays the answer of an earlier request with that key.
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(5);
 /// The scope of the keys of an embedding program. No name of a token contains a space.
 const EMBEDDED: &str = "embedded node";
 
-/// The reason why a write with a key failed. Nothing was written, unless the [`WriteError`] says otherwise.
+/// The reason why a write with an idempotency key or a sequence number failed. Nothing was written, unless the
+/// [`WriteError`] says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdempotencyError {
@@ -84,7 +85,7 @@ pub enum IdempotencyError {
     Write(#[from] WriteError),
 }
 
-/// The outcome of a request with a key.
+/// The outcome of a request with an idempotency key: either it ran now, or it was a repeat and gets the first answer.
 #[derive(Debug)]
 pub enum Once<T> {
     /// The key was new, so the request ran.
@@ -93,7 +94,7 @@ pub enum Once<T> {
     Repeat(Replay),
 }
 
-/// The limits on the idempotency keys of a node, and their use by each token.
+/// The limits on the idempotency keys of a node, and how many keys each access token has used.
 #[derive(Debug, Default)]
 pub(crate) struct KeyBudget {
     pub(super) retention: KeyRetention,
@@ -106,8 +107,8 @@ impl KeyBudget {
     }
 }
 
-/// Adds a written key to the share of its token. It does so when it is dropped, because a client can disconnect while
-/// its request waits for the disk.
+/// A guard that counts a newly written idempotency key against the quota of the caller's access token. It counts when
+/// it is dropped, because a client can disconnect while its request waits for the disk.
 struct Counted<'a> {
     node: &'a DataNode,
     keyed: &'a KeyedRequest,
@@ -180,7 +181,8 @@ pub async fn run_once<T, E: From<IdempotencyError>>(
     }
 }
 
-/// The number of idempotency keys, and their limit. If a token is nearer to its own limit, returns these two instead.
+/// The number of idempotency keys, and their limit. If an access token is nearer to its own limit, returns the number
+/// and the limit of that token instead.
 pub(crate) fn usage(node: &DataNode) -> (usize, usize) {
     let KeyBudget { retention: KeyRetention { age, keys_max }, shares } = &node.state.idempotency;
     let (used, held) = (count(&node.inner.replica.read()), shares.largest(node.inner.started.elapsed(), *age));

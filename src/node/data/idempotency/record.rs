@@ -1,8 +1,10 @@
-//! The record of a request that had a key.
+//! Writes and reads the *record* of a request with an idempotency key: a document that is written in the same
+//! transaction as the request, and by which a node recognises a repeat.
 //!
-//! Its id is a hash of the scope and the key. The field `request` is a hash of the scope, the key and the request. So a
-//! reader of the record learns neither the key nor the request. `answer` is the id of the item that the request
-//! created, if the node may generate this id. `at_ms` is the time on the writer's host.
+//! The id of the record is a hash of the key and its scope, which keeps the keys of different callers apart. The field
+//! `request` is a hash of the scope, the key and the request. So a reader of the record learns neither the key nor the
+//! request. `answer` is the id of the item that the request created, if the node may generate this id. `at_ms` is the
+//! time on the writer's host.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -31,14 +33,16 @@ pub(crate) fn count(replica: &Replica) -> usize {
     replica.state().collections().find(|(name, _)| *name == IDEMPOTENCY).map_or(0, |(_, count)| count)
 }
 
-/// The way in which a node recognises the repeat of a request.
+/// The way in which a node recognises the repeat of a request: by an idempotency key with a fingerprint of the request,
+/// or by the sequence number that the client gave it.
 #[derive(Debug)]
 pub(super) enum Identity {
     Key { fingerprint: String },
     Number(NumberedWrite),
 }
 
-/// A request with a key or a number, while it runs.
+/// A running request that must be applied at most once, because it has an idempotency key or a sequence number. It
+/// builds the record that marks the request as done, and finds the record of an earlier attempt.
 #[derive(Debug)]
 pub(crate) struct KeyedRequest {
     pub(super) scope: String,
@@ -48,7 +52,7 @@ pub(crate) struct KeyedRequest {
     is_applied: AtomicBool,
 }
 
-/// The outcome of an earlier request with the same key.
+/// The answer for a repeated request: the outcome of the earlier request with the same idempotency key.
 #[derive(Debug)]
 pub struct Replay {
     /// The receipt of the write.
@@ -57,7 +61,8 @@ pub struct Replay {
     pub created_id: String,
 }
 
-/// A record, as this node has it.
+/// What this node's idempotency record says about the earlier attempt of a request: the answer to replay, and the op
+/// that must be durable before that.
 pub(super) struct Found {
     /// The last op of the first write.
     pub dot: Dot,

@@ -1,7 +1,8 @@
-//! Keeps one token from using up the idempotency keys of all callers.
+//! A quota that keeps one access token from using up the idempotency keys of all callers.
 //!
 //! A token may hold at most as many keys as are still free. So a single token gets half of the limit, and some keys
-//! always stay free. A record does not name its token, so each node counts in memory the keys that it has written.
+//! always stay free. The stored record of a key does not name its token, so each node counts in memory the keys that it
+//! has written.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,7 +12,8 @@ use parking_lot::Mutex;
 /// A token has at most this many counters, plus one. An expired key still counts for up to one period.
 const PERIODS: u32 = 64;
 
-/// For each name of a token, the numbers of new keys in recent periods. Only admins create names.
+/// Counts the idempotency keys that each access token has written at this node, in periods of time, so that expired
+/// keys stop counting. The map has one entry for each name of a token, and only admins create names.
 #[derive(Debug, Default)]
 pub(crate) struct Shares(Mutex<BTreeMap<String, VecDeque<Period>>>);
 

@@ -1,7 +1,8 @@
-//! Finds writes that were stamped by a clock that was ahead.
+//! Finds writes whose timestamps are in the future, because the writer's clock was ahead. They make a read of the past
+//! unreliable.
 //!
-//! Such a stamp does not tell when the write was made. The state at a past time lacks the write, although the write may
-//! be older. Once the host's clock has passed the stamp, nothing can detect this.
+//! Such a timestamp does not tell when the write was made. The state at a past time lacks the write, although the write
+//! may be older than that time. Once this host's clock has passed the timestamp, nothing can detect this.
 
 use folkmoot_contract::Coverage;
 use folkmoot_core::clock::HybridTime;
@@ -36,7 +37,8 @@ impl History {
     }
 }
 
-/// Corrects the coverage of a list of changes. The list lacks a write if only a base has it, with a stamp that is ahead.
+/// Marks a list of changes as incomplete if it lacks a write with a timestamp in the future. This happens if only a
+/// base, which is a snapshot in the archive, has the write.
 pub(super) fn note_base_ahead(coverage: &mut Coverage, view: &View, selection: &Selection) -> Result<(), PastError> {
     coverage.clock_ahead = block_in_place(|| view.base_is_ahead(selection, coverage.at.0))?;
     coverage.complete &= !coverage.clock_ahead;

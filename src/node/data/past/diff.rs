@@ -1,4 +1,4 @@
-//! Compares two states, document by document.
+//! Lists the documents that differ between two moments of the history, with their changed fields.
 
 use std::cmp::Ordering;
 
@@ -14,7 +14,8 @@ use crate::History;
 use crate::runtime::names::is_internal;
 use crate::runtime::shared::block_in_place;
 
-/// The name of a document, and the document in two states. It is empty in a state that does not have it.
+/// The name of a document, and its content at the two moments that are compared. The content is empty at a moment at
+/// which there was no such document.
 type Pair = (String, [Document; 2]);
 
 /// Pairs the documents of two states by name. Skips documents that have the same writes in both. Also skips the

@@ -1,4 +1,4 @@
-//! The errors of requests about the past.
+//! The errors of requests that read, compare or restore past states of documents.
 
 use folkmoot_contract::{Coverage, Time};
 use folkmoot_core::document::AddressError;
@@ -8,7 +8,8 @@ use folkmoot_fleet::broken_as_write_error;
 use super::ParseMomentError;
 use crate::{ImportError, WriteError};
 
-/// Only `Interrupted` can follow a write. After all other errors, nothing was written.
+/// The reason why a past state could not be read or restored. Only `Interrupted` can follow a write. After all other
+/// errors, nothing was written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PastError {

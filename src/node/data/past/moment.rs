@@ -1,4 +1,5 @@
-//! The ways to name a time, and their stamps.
+//! Parses the ways in which a user can name a point in the history, such as a time, an age, a checkpoint or a write.
+//! Converts each to a *stamp*, a timestamp of the hybrid logical clock.
 
 use std::str::FromStr;
 
@@ -29,7 +30,7 @@ pub enum Moment {
     Writes(SessionToken),
 }
 
-/// The reason why a text names no moment.
+/// The reason why a text could not be parsed as a [`Moment`], a point in the history of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseMomentError {

@@ -1,4 +1,5 @@
-//! Checks a request for a restore, and starts the restore.
+//! Checks a request to restore documents to a past state, and starts the restore. The node first catches up with the
+//! members that it can reach, because a restore writes the difference to the live state.
 
 use folkmoot_contract::{RestoreReport, RestoreRequest};
 use folkmoot_core::clock::{HybridTime, NodeId};
@@ -13,7 +14,8 @@ use crate::runtime::names::names_of;
 use crate::runtime::shared::block_in_place;
 use crate::{History, WriteError};
 
-/// The members that a restore does not reach. They may run the same restore.
+/// The members whose latest writes this node could not get before a restore. They may be on the other side of a
+/// partition, and run the same restore there, which would apply changes of texts twice.
 #[derive(Default)]
 pub(super) struct Unreached {
     pub names: Vec<String>,

@@ -38,7 +38,8 @@ const AHEAD: &str = "written while a clock was ahead, so its past is uncertain; 
 const TWICE: &str = "this node reaches no majority, and a second restore on the other side would change its texts \
                      twice; restore it on the larger side, or use --force on one side only";
 
-/// A restore. It runs on its own thread, because it reads files between its writes.
+/// One run that writes the selected documents back to a past state, or previews these writes. It runs on its own
+/// thread, because it reads files of the history between its writes.
 pub(super) struct Restore<'a> {
     pub node: DataNode,
     pub selection: Selection,
@@ -48,7 +49,8 @@ pub(super) struct Restore<'a> {
     pub force: bool,
 }
 
-/// The plan for a document that differs from its past state.
+/// What a restore will do with one document that differs from its past state: the fields to write, and what it must
+/// leave alone.
 struct Step {
     address: Address,
     /// The tag of the live document, if it exists.

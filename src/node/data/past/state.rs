@@ -45,7 +45,7 @@ pub fn selection(text: &str) -> Result<Selection, AddressError> {
     Ok(text.parse::<Scope>()?.into())
 }
 
-/// A page of a collection at a moment.
+/// One page of the documents of a collection, as they were at a past moment.
 #[derive(Debug, Clone)]
 pub struct PastPage {
     /// The documents with their ids.
@@ -56,7 +56,8 @@ pub struct PastPage {
     pub coverage: Coverage,
 }
 
-/// The state at a moment.
+/// The documents as they were at one moment, past or present, with a note on how complete the history is for that
+/// moment. Read them through [`State::reader`].
 pub(crate) struct State {
     node: DataNode,
     /// `None` for the live state.
@@ -69,7 +70,8 @@ pub(crate) struct State {
 }
 
 impl State {
-    /// The coverage, with what the documents that were read so far add to it.
+    /// The coverage of this state. It also warns if a document that was read so far has a write whose stamp does not
+    /// tell its time.
     pub fn coverage_of_read(&self) -> Coverage {
         Coverage { clock_behind: self.has_undated.load(Ordering::Relaxed), ..self.coverage.clone() }
     }
@@ -101,7 +103,7 @@ impl State {
     }
 }
 
-/// Reads a [`State`].
+/// Reads the documents of a [`State`]: from the archive for a past moment, or from the replica for the present.
 pub(crate) struct Reader<'a> {
     node: &'a DataNode,
     past: Option<Past<'a>>,
@@ -149,7 +151,7 @@ impl Reader<'_> {
     }
 }
 
-/// The past states of documents. All reads use today's schemas and policies.
+/// Reads, compares and restores the past states of documents. All reads use today's schemas and policies.
 #[derive(Clone, Debug)]
 pub struct History {
     pub(super) node: DataNode,
@@ -270,7 +272,8 @@ pub(crate) fn show_copy(node: &DataNode, name: &str, document: &Document) -> Opt
     node.show_copied(&copied, now)
 }
 
-/// Like [`show_copy`], without the marks that describe the present.
+/// Like [`show_copy`], without what describes only the present: the times to live, and the lists of expired and stale
+/// fields.
 pub(super) fn show_past(node: &DataNode, name: &str, document: &Document) -> Option<ResolvedDocument> {
     let ResolvedDocument { mut view, etag, .. } = show_copy(node, name, document)?;
     view.ttl_ms.clear();

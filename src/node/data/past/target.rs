@@ -1,4 +1,5 @@
-//! Decides how far a restore can change a document.
+//! Decides which values a restore to a past state writes into one document. Some fields must keep their present values,
+//! such as those that a quorum decides or whose type can only grow, and some documents must not be touched at all.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,8 @@ use serde_json::{Map, Value as Json};
 use crate::data::reserved::is_revocation;
 use crate::runtime::names::is_system;
 
-/// A document in the past and now. A state is `None` if the document does not exist in it.
+/// The past and the present version of one document, from which a restore works out what it may write. A version is
+/// `None` if the document does not exist at that time.
 pub(super) struct Comparison<'a> {
     pub address: &'a Address,
     pub schema: &'a Schema,
@@ -22,7 +24,7 @@ pub(super) struct Comparison<'a> {
     pub is_named: bool,
 }
 
-/// The state that a restore writes.
+/// The content that a restore gives one document: its past values, except in the fields that cannot go back.
 #[derive(Default)]
 pub(super) struct Target {
     /// `None` deletes the document.

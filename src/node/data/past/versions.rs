@@ -1,4 +1,5 @@
-//! Follows changes through time: backwards for the history of a document, and forwards for a watch.
+//! Reads successive versions of documents from the archive: backwards to list the history of one document, and forwards
+//! to replay past changes to a watch.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -33,7 +34,8 @@ const BUSY_CHANGES_MIN: usize = 32;
 /// All timelines of a replay share this memory for their next ops.
 const TIMELINE_BYTES_MAX: usize = 16 << 20;
 
-/// A document after a past write. `document` is `None` if the document was deleted.
+/// One event of a replay of the history: a document as it was after a past write. `document` is `None` if the document
+/// was deleted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PastChange {
     /// The time of the write.
@@ -205,7 +207,8 @@ fn read_versions(
     Ok(versions)
 }
 
-/// The busy documents among the changes that a replay has read at once.
+/// A cache for a replay of the history. Each document that changes often in the current batch gets a [`Timeline`],
+/// which moves from one version to the next, so that the replay need not rebuild each version from the archive.
 struct Timelines {
     busy: HashMap<String, Option<Timeline>>,
     until: HybridTime,

@@ -1,4 +1,5 @@
-//! Gets a view of the archive that has all writes so far.
+//! Prepares a read of the past. It waits for the writes of the reachable members and for the local disk, and then opens
+//! a view of the archive, which stores past ops. A node that keeps no history gets the view from a peer.
 
 use std::time::Duration;
 

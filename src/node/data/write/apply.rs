@@ -1,6 +1,6 @@
-//! The path of a transaction: it passes [the checks](super::checks), is planned, and is applied by `commit`. A small
-//! one is planned under the replica's lock. A large one is planned on copies of its documents, so that other requests
-//! do not wait.
+//! Applies a local transaction. It passes [the checks](super::checks), is *planned* (turned into ops), and is applied
+//! to the replica by `commit`. A small transaction is planned under the replica's lock. A large one is planned on
+//! copies of its documents, so that other requests do not wait.
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::FieldKind;
@@ -29,7 +29,7 @@ const LOCKED_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of attempts to plan a large write if its documents change in the meantime.
 const DRAFTS_MAX: usize = 8;
 
-/// The writes of one transaction.
+/// Writes to documents that are applied together or not at all, with who makes them and how durable they must become.
 pub(super) struct Transaction {
     pub origin: Origin,
     pub writes: Vec<DocumentWrite>,
@@ -72,7 +72,7 @@ pub(crate) struct Applied {
     pub token: SessionToken,
 }
 
-/// The outcome of an attempt that no check has refused.
+/// The outcome of trying to apply a transaction under the replica's lock, if no check has refused the transaction.
 pub(super) enum Attempt {
     Applied(Applied),
     /// Nothing was written, because planning would hold the replica's lock for too long.
@@ -82,6 +82,8 @@ pub(super) enum Attempt {
 /// The writes of a transaction, with their preconditions checked and their patches applied.
 type Resolved = Vec<(Address, Write)>;
 
+/// Says where the ops of a transaction come from: they are computed now under the replica's lock, or were computed
+/// before on copies of the documents.
 pub(super) enum Plan<'a> {
     /// Plan under the lock, with these drafts of the slow edits.
     Here(&'a Drafts),

@@ -39,7 +39,7 @@ const ESSENTIAL_BYTES_MAX: usize = 64 << 10;
 const LOCKED_OUT: &str = "this node has an old cluster key, so the key was rotated or the cluster was restored \
                           without it. Its writes might never reach the cluster";
 
-/// Who makes a write. This decides from which checks the write is exempt.
+/// Who makes a write: a client, or the node's own code. This decides from which checks the write is exempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// A client, or the program that embeds the node.
@@ -98,7 +98,8 @@ impl DataNode {
         self.inner.storage_failure().map_or(Ok(()), |trouble| Err(WriteError::Storage(trouble)))
     }
 
-    /// A limit must not block its remedy. So deletions and small essential writes may use the reserve of the disk.
+    /// Refuses writes while the disk is full. Deletions and small essential writes may still use the reserve of the
+    /// disk, because a limit must not block its own remedy.
     pub(super) fn check_room(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
         let may_use_reserve = |write: &DocumentWrite| {
             matches!(write.body, WriteBody::Delete) || is_essential(write) && write.body.bytes() <= ESSENTIAL_BYTES_MAX
@@ -121,7 +122,8 @@ impl DataNode {
         self.inner.pressure.admit(transaction.logged_bytes()).await
     }
 
-    /// Reads the replica, so the deletion of a VM is never planned under its lock.
+    /// Refuses to delete a VM that a worker holds. This check takes the replica's lock itself, so the deletion of a VM
+    /// is never planned under that lock.
     pub(super) fn check_vms(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
         for (index, write) in writes.iter().enumerate().filter(|(_, write)| write.deletes_vm()) {
             // A node that restarted or is cut off does not know the lease. The VM may still run.
@@ -151,7 +153,8 @@ impl DataNode {
         })
     }
 
-    /// Must run again under the replica's lock. Otherwise a write could come after the last flush.
+    /// Fails if the node is stopping, leaving or broken. This check must run again under the replica's lock. Otherwise
+    /// a write could come after the last flush.
     pub(in crate::data) fn check_not_stopping(&self) -> Result<(), WriteError> {
         self.inner.supervisor.check()?;
         let is_leaving = self.inner.leave_calls.load(Ordering::SeqCst) > 0;
@@ -159,8 +162,9 @@ impl DataNode {
     }
 }
 
-/// A node with a full disk stays at work, so the others trust its last word about its workers and agents. It must
-/// therefore be able to record a silence, also in the collection of the tasks, where the agents are.
+/// True if the node needs this write even on a full disk. The others still count such a node as live, so they trust
+/// what it last wrote about its workers and agents. It must therefore be able to record that one of them has stopped
+/// its heartbeats, also in the collection of the tasks, where the agents are.
 fn is_essential(write: &DocumentWrite) -> bool {
     Property::Essential.holds_for(write.address.collection())
         || matches!(&write.body, WriteBody::Edits(edits) if changes_only_presence(write.address.as_str(), edits))

@@ -1,5 +1,5 @@
-//! Changes decided fields. Such a field changes only if a majority of the voters agrees. The voters make one
-//! decision at a time.
+//! Turns a write with the durability `quorum` into a *decision*: a change of fields of the type `quorum`, which takes
+//! effect only if a majority of the voters agrees. The voters make one decision at a time.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use serde_json::Value as Json;
 use crate::data::write::{DocumentWrite, WriteBody};
 use crate::data::{DataNode, reserved};
 
-/// The result of a decision about a document.
+/// The result of asking a majority of the voters to change or read the `quorum` fields of a document.
 pub type Decided = deciding::Decided<Instant>;
 
 impl DataNode {

@@ -1,4 +1,4 @@
-//! Waits until a write has reached its durability.
+//! Waits until an applied write is as durable as its writer asked: on the local disk, or on the disks of several nodes.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! Applies the small writes of a [front thread](front_thread) in groups, as Redis does: it reads the ready requests,
-//! locks the replica once, applies all, commits once, and answers all.
+//! Group commit for the small writes of a [front thread](front_thread), which serves the connections of many clients.
+//! As in Redis, the thread reads the ready requests, locks the replica once, applies all, commits once, and answers
+//! all.
 //!
 //! Each write is still a transaction of its own. A refused write gets its error at once. A write that would take long
 //! goes back to its writer, who applies it alone.
@@ -23,7 +24,8 @@ const WRITES_MAX: usize = 16;
 /// A whole group reads and replaces no more than one write may under the lock.
 const WRITE_BYTES_MAX: usize = QUICK_BYTES_MAX / WRITES_MAX;
 
-/// The group that takes the next write. Its task owns it, so a group whose runtime has stopped takes none.
+/// Points to the group of writes that still takes new ones for its group commit. The pointer is weak and the group's
+/// task owns the group, so a group whose runtime has stopped takes no more writes.
 #[derive(Default)]
 pub(crate) struct OpenGroup(Mutex<Weak<Group>>);
 
@@ -33,6 +35,7 @@ struct Group {
     is_full: Notify,
 }
 
+/// A transaction that waits in a group, with the channel for its outcome.
 struct Writer {
     /// The handle of the request, with its idempotency key.
     node: DataNode,
@@ -40,7 +43,8 @@ struct Writer {
     answer: oneshot::Sender<Grouped>,
 }
 
-/// The outcome of [`apply`].
+/// The outcome of offering a transaction to a group commit with [`apply`]: it was applied or refused, or it is handed
+/// back.
 pub(super) enum Grouped {
     /// An applied write with the durability `local` is on the disk already.
     Done(Result<Applied, WriteError>),

@@ -51,7 +51,7 @@ impl DocumentWrite {
     }
 
     /// Returns this write with [`DocumentWrite::diff`] set, if it is a list of edits. The nodes repeat their own edits,
-    /// and must stay silent if nothing has changed.
+    /// and a repeat must write nothing if nothing has changed.
     pub(crate) fn of_upkeep(self) -> Self {
         Self { diff: self.diff || matches!(self.body, WriteBody::Edits(_)), ..self }
     }
@@ -123,8 +123,8 @@ pub enum Missing {
     Create,
 }
 
-/// A precondition that only this node checks. Two writers on different sides of a partition can both meet it, and
-/// conflict later.
+/// A precondition of a write, like `If-Match` in HTTP. Only this node checks it, so two writers on different sides of a
+/// partition can both meet it, and conflict later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IfMatch {
     /// The document exists.

@@ -1,8 +1,10 @@
-//! Applies the writes of a shared request in one step under the replica's lock. Each is a transaction of its own, and
-//! all wait for the same commit. A write that would take long goes back to the client, who sends it alone.
+//! Applies a *shared request*, in which a client sends several independent writes together, in one step under the
+//! replica's lock. Each write is a transaction of its own, and all wait for the same commit. A write that would take
+//! long goes back to the client, who sends it alone.
 //!
-//! If the request has a key or a number, its writes are *ordered*: the step ends at the first one that is not applied.
-//! The record of the request then only has to list the applied writes, and a repeat applies nothing more.
+//! If the request has an idempotency key or a sequence number, its writes are *ordered*: the step ends at the first one
+//! that is not applied. The idempotency record of the request then only has to list the applied writes, and a repeat
+//! applies nothing more.
 
 use folkmoot_contract::{SHARED_WRITE_BYTES_MAX, SHARED_WRITES_MAX};
 use folkmoot_core::document::PlanError;
@@ -16,7 +18,7 @@ use crate::SessionToken;
 use crate::data::idempotency::Replay;
 use crate::data::{DataNode, effect};
 
-/// What has become of one write of a shared request.
+/// The outcome of one of the independent writes that a client has sent together in one request.
 #[derive(Debug)]
 pub enum WriteOutcome {
     /// The write is applied. It has no id if nothing had to change.
@@ -27,7 +29,8 @@ pub enum WriteOutcome {
     Returned,
 }
 
-/// The result of [`write_each`].
+/// The result of [`write_each`], which applies the independent writes of one request: the outcome of each write, and
+/// one session token for all of them.
 #[derive(Debug)]
 pub struct SharedOutcomes {
     /// The outcomes of the first writes. The others were not tried.
@@ -115,7 +118,8 @@ async fn admit(node: &DataNode, transactions: &[Option<Transaction>]) -> Result<
     admitted.await.map(|()| true)
 }
 
-/// Also returns the sum of the applied writes, if there are any.
+/// Applies the transactions, and writes the idempotency record if the request has one. Returns the outcome of each, and
+/// one `Applied` that covers all applied writes, if there are any.
 fn step(
     node: &DataNode,
     replica: &mut Replica,

@@ -1,4 +1,5 @@
-//! [`Node::write`], its receipt, and the shortcuts that build on it.
+//! The entry point of local writes. Implements [`Node::write`], which checks a transaction, applies it, and waits for
+//! its durability. Also has the receipt of a write, and helpers such as create-if-absent and read-modify-write.
 
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::{Now, Replica};
@@ -14,7 +15,8 @@ use crate::{DecideError, Decided, ResolvedDocument, SessionToken};
 /// The maximum number of attempts to change a document that other writers on this node keep changing.
 pub(crate) const TRIES_MAX: usize = 16;
 
-/// The result of a write.
+/// The confirmation of a successful write: its id, the durability that it has reached, and a session token for reading
+/// it at other nodes.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Receipt {

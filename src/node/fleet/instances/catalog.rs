@@ -1,5 +1,6 @@
-//! The instances of all members, parsed and grouped by service. The catalog follows the documents, and stores nothing.
-//! For the instances of this node, it also follows the results that the node could not write.
+//! The catalog for service discovery: an in-memory view of the service instances on all members, parsed and grouped by
+//! service. It is updated from the changes of their documents, and stores nothing. For the instances of this node, it
+//! also includes the results of checks that the node could not write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use crate::data::DataNode;
 
 pub(super) const PREFIX: &str = "instances/";
 
-/// An instance with its host. It is cheap to clone.
+/// A service instance as discovery lists it: with the member that it runs on, and whether clients should use it. It is
+/// cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ListedInstance {
     /// The definition and the health.
@@ -24,7 +26,8 @@ pub struct ListedInstance {
     pub available: bool,
 }
 
-/// A part of the catalog that has its own index. The index rises when the part changes.
+/// A part of the catalog of service instances whose changes a client can wait for. Each part has its own *index*, a
+/// version number that rises when the part changes, as in Consul's blocking queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CatalogPart<'a> {
@@ -36,11 +39,12 @@ pub enum CatalogPart<'a> {
     Service(&'a str),
 }
 
+/// The service instances of all members, grouped by service, with the version numbers that watchers wait on.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     pub hosts: Hosts,
     pub own: OwnInstances,
-    /// By their names in lower case.
+    /// The services, by their names in lower case.
     services: BTreeMap<String, Group>,
     /// The positions in the ring for instances and for members. `None` before the first read.
     positions: Option<(u64, u64)>,
@@ -50,10 +54,11 @@ pub(super) struct Catalog {
     empty_index: u64,
     /// How often this node had expired at the last update.
     own_expiries: u64,
-    /// The documents that are no instance now. The return of their member can change that.
+    /// The documents that cannot be read as an instance now. The return of their member can change that.
     unread: BTreeSet<Arc<str>>,
 }
 
+/// The instances of one service, and the index of their last change.
 #[derive(Debug, Default)]
 struct Group {
     index: u64,
@@ -122,8 +127,8 @@ impl Catalog {
         instances.into_iter().for_each(|name| self.read(node, name));
     }
 
-    /// The cluster removes the instances of an ephemeral member that has expired, but the programs still run. Returns
-    /// true if this node has just learned of its expiry.
+    /// Registers this node's instances again after it has expired. The cluster removes the instances of an ephemeral
+    /// member that has expired, but the programs still run. Returns true if this node has just learned of its expiry.
     fn register_again(&mut self, node: &DataNode) -> bool {
         let (expiries, is_ephemeral) =
             node.look(|replica| (replica.membership().own_expiries(), replica.config().expiry.is_ephemeral));
@@ -217,7 +222,8 @@ impl Catalog {
         };
         let tagged = group.instances.values().filter(|instance| tags.iter().all(|tag| instance.spec.has_tag(tag)));
         let mut listed: Vec<_> = tagged.filter_map(with_host).collect();
-        // A host that cannot write cannot tell that an instance fails.
+        // Prefer hosts that are reachable, and then hosts that can write. A host that cannot write cannot tell the
+        // others that an instance fails.
         let tests: [fn(&MemberHost) -> bool; 2] = [|host| host.reachable, |host| !host.cannot_write];
         for is_good in tests {
             if listed.iter().any(|it| it.available && is_good(&it.host)) {

@@ -1,4 +1,5 @@
-//! The Rust API for instances, and the task that keeps the catalog current.
+//! The Rust API for service discovery, which registers and lists the instances of services, and the background task
+//! that keeps their catalog up to date.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +34,8 @@ const IDLE_LOOK: Duration = Duration::from_secs(30);
 /// After a start, the node answers after this time at the latest, if it has the data of its cluster.
 const START_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The state of discovery on a node. The order of locks is `registering`, `catalog`, the replica.
+/// The state of service discovery that all [`Instances`] handles of a node share, above all the catalog of instances.
+/// Take the locks in this order: `registering`, `catalog`, the replica.
 #[derive(Debug)]
 struct Discovery {
     /// Keeps the ids of this node's instances unique.
@@ -51,7 +53,8 @@ impl Default for Discovery {
     }
 }
 
-/// The instances of all services. See `docs/fleet/discovery.md`.
+/// A handle for service discovery. It registers the instances of services that run on this node, and lists and watches
+/// those of the whole cluster. See `docs/fleet/discovery.md`.
 #[derive(Clone, Debug)]
 pub struct Instances {
     node: DataNode,
@@ -62,7 +65,7 @@ pub struct Instances {
 impl Instances {
     pub(crate) fn new(services: &Services) -> Self {
         let new = Self { node: services.node.clone(), prober: NodeProber::new(services), discovery: Arc::default() };
-        // It must know its instances before a catch-up removes them.
+        // An ephemeral node must know its instances before a catch-up removes them, so that it can register them again.
         if new.node.look(|replica| replica.config().expiry.is_ephemeral) {
             drop(new.catalog());
         }
@@ -237,7 +240,7 @@ impl Instances {
         catalog
     }
 
-    /// Returns true if the next look will find the same, unless the members change.
+    /// Updates which hosts are reachable. Returns true if the next look will find the same, unless the members change.
     fn look_at_hosts(&self) -> bool {
         let mut catalog = self.catalog();
         if self.node.look(|replica| catalog.hosts.look(replica, self.node.now())) {
@@ -281,7 +284,8 @@ async fn follow_unwritten(instances: &Instances) {
     }
 }
 
-/// Also keeps the catalog's positions in the ring current while other documents change.
+/// Keeps the reachability of the hosts up to date. It also keeps the catalog's positions in the ring of changes current
+/// while other documents change.
 async fn follow_hosts(instances: &Instances) {
     let (inner, mut due) = (&instances.node.inner, tokio::time::interval(LOOK));
     // The time of the look at which the hosts had settled, and the changes of the members until then.

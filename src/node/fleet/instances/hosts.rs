@@ -1,4 +1,5 @@
-//! The members as hosts of instances: their addresses, and whether this node reaches them.
+//! Tracks what service discovery must know about the members on which instances run: the address that clients should
+//! use, and whether this node reaches the member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,7 +13,8 @@ const DOWN_LOOKS: u32 = 4;
 /// A member is lost when the voters have not reached it for this long, in ms. Its address may belong to another host.
 const LOST_MS: u64 = 60_000;
 
-/// A member, as discovery shows it.
+/// A member of the cluster as service discovery shows it: the host of some instances, with its address and whether this
+/// node reaches it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberHost {
@@ -32,6 +34,7 @@ pub struct MemberHost {
     pub(super) cannot_write: bool,
 }
 
+/// All members as hosts of instances, with the state that keeps a short stall from making one unreachable.
 #[derive(Debug, Default)]
 pub(super) struct Hosts {
     pub by_name: BTreeMap<String, Arc<MemberHost>>,

@@ -1,4 +1,5 @@
-//! The instances of services, for discovery. Nothing here needs a quorum.
+//! Service discovery: programs register as *instances* of a service, and clients look up the healthy ones. Nothing here
+//! needs a quorum.
 //!
 //! Start with `handle`. `catalog` has the instances of all members, and `hosts` says which members are reachable.
 //! [`folkmoot_fleet::services::OwnInstances`] checks the instances of this node.

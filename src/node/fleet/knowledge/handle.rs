@@ -1,4 +1,5 @@
-//! Adds and compares statements. A finding never prevents a statement from being stored.
+//! The Rust API for the knowledge that agents share. It adds statements, and finds the ones that they repeat,
+//! contradict or overlap. Such a finding never prevents a statement from being stored.
 
 use std::sync::Arc;
 
@@ -24,7 +25,8 @@ use crate::data::find::{FindError, Nearest};
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 use crate::fleet::messages::{Messages, Sent, of_knowledge};
 
-/// The result of adding an item.
+/// The result of adding a statement to the shared knowledge: its id, the receipt of the write, and the existing
+/// statements that it is related to.
 #[derive(Debug, Clone)]
 pub struct Added {
     /// The id of the item.
@@ -37,7 +39,7 @@ pub struct Added {
     pub dropped: Vec<String>,
 }
 
-/// The reason why an item was not added, read or compared.
+/// The reason why an item of the shared knowledge was not added, read or compared.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KnowledgeError {

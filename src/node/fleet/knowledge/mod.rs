@@ -1,6 +1,6 @@
-//! Knowledge: the items of the collection `knowledge`, and the observations in the memories of agents. Both are
-//! *statements*. The node compares them, and records each related pair as a
-//! [knowledge conflict](folkmoot_core::conflict::knowledge).
+//! The knowledge that agents share, on a real node. It consists of *statements*: the items of the collection
+//! `knowledge`, and the observations in the memories of agents. The node compares them, and records each pair that
+//! contradicts, repeats or overlaps as a [knowledge conflict](folkmoot_core::conflict::knowledge).
 //!
 //! No decision changes a statement. A read computes from the conflicts which statements are *superseded*.
 //! [`folkmoot_fleet::knowledge::conflicts`] has these rules. Nothing here deletes: [`folkmoot_fleet::upkeep`] does.

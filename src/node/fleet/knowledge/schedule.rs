@@ -1,4 +1,5 @@
-//! Lets the node wait for the work in a [`Timetable`].
+//! An async delay queue for the background work on knowledge, built on a [`Timetable`]. Each member delays the work
+//! according to its place among the members, so that usually only the first one does it.
 
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ pub(super) const RETRY: Duration = Duration::from_secs(1);
 /// While the followed documents keep changing, their names are collected at this interval.
 pub(super) const COLLECT_EVERY: Duration = Duration::from_millis(20);
 
+/// A queue of names that need work, from which a background task takes each name when it is due.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     waiting: Mutex<Timetable<Instant>>,
@@ -44,7 +46,7 @@ impl Schedule {
     }
 }
 
-/// The time that this member leaves to the members before it.
+/// How long this member waits before it does shared work, so that the members before it can do the work first.
 pub(super) fn turn_delay(node: &DataNode) -> Duration {
     TURN_WAIT * turn(&node.inner.replica.read()) as u32
 }

@@ -1,4 +1,5 @@
-//! Lists statements by words and by meaning. It leaves out superseded statements, and marks disputed ones.
+//! Lists and searches the statements of the shared knowledge, by their words (BM25) and by their meaning (embeddings).
+//! The results leave out superseded statements, and mark those with an open conflict as disputed.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -103,10 +104,12 @@ impl Knowledge {
     }
 }
 
-/// A statement, and its cosine if it was found by its meaning.
+/// One result of a search: a statement, and the cosine similarity of its embedding to the query if it was found by its
+/// meaning.
 type Match<'a> = (&'a Statement, Option<f64>);
 
-/// The matches by words and by meaning take turns. Only the selected statements influence the order.
+/// The statements that match a text, the best first. Matches by words and matches by meaning alternate. Only the
+/// statements that pass the filter influence the order.
 fn ranked<'a>(
     caller: &'a Knowledge,
     state: &'a State,

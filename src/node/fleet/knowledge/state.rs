@@ -1,5 +1,6 @@
-//! A copy of the statements and conflicts, with the index. Each use first takes in the changed documents. So a read
-//! sees all earlier writes, and no plain write waits for the index.
+//! The node's in-memory copy of the statements and conflicts of the shared knowledge, with the index that finds similar
+//! statements. The copy is updated lazily: each use first reads the documents that have changed. So a read sees all
+//! earlier writes, and no plain write waits for the index.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +35,8 @@ const SHOWN_MAX: usize = 16;
 /// newest first. At this interval, a full index takes a tenth of a core for 50 minutes.
 const RECHECK_EVERY: Duration = Duration::from_millis(30);
 
-/// What a node keeps in memory about knowledge.
+/// The in-memory state that all [`Knowledge`] handles of a node share: the indexed copy of the statements, the client
+/// of the embeddings endpoint, and the queues of background work.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
     state: Arc<tokio::sync::Mutex<State>>,
@@ -67,6 +69,7 @@ impl Known {
     }
 }
 
+/// The copy of all statements and their conflicts, with the index, as of one position in the node's changes.
 #[derive(Debug, Default)]
 pub(super) struct State {
     /// All statements by name, also those that do not fit into the index.
@@ -179,7 +182,8 @@ impl State {
         }
     }
 
-    /// Includes the documents that were deleted unnoticed.
+    /// The names of all documents to read when the changes are unknown. It includes those that only this copy still
+    /// has, because they may have been deleted meanwhile.
     fn all_documents(&self, knowledge: &Knowledge) -> BTreeSet<Arc<str>> {
         let known = self.statements.values().map(|(it, ..)| &it.document).chain(self.conflicts.by_name.keys());
         let mut names: Vec<Arc<str>> = known.map(|name| name.as_str().into()).collect();

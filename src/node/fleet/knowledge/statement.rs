@@ -1,4 +1,5 @@
-//! Reads the documents of statements at this node, and prepares statements for the index.
+//! Reads the documents of the shared knowledge at this node, finds out when and where each statement was written, and
+//! converts a statement to the form that the index compares.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use crate::data::DataNode;
 /// The default memory of agents. Its observations are also compared with the items of the type `fact`.
 pub const MEMORY_DEFAULT: &str = "memory";
 
-/// The time of a write in milliseconds, and its replica.
+/// When and where a statement was last written: the time of the write in milliseconds, and the replica that made it.
 pub(super) type Origin = (u64, ReplicaId);
 
 pub(super) fn read(node: &DataNode, name: &str) -> Option<ResolvedDocument> {

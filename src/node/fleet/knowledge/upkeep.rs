@@ -1,4 +1,5 @@
-//! Records the conflicts among the statements, and writes the replacements that decisions ask for.
+//! The background task that compares the statements of the shared knowledge. It records a conflict for each pair that
+//! contradicts, repeats or overlaps. If a decision merges a pair into a new text, it writes that *replacement*.
 //!
 //! Each check compares the state with what it should be, and writes the difference. So any member can repeat it.
 
@@ -139,7 +140,8 @@ fn plan_conflict(
     }
 }
 
-/// Resolvers read the copies in the conflict. So these must follow a change of the confidence, for example.
+/// Updates the copies of the two statements in a conflict's document. Resolvers read these copies, so they must follow
+/// a change of the confidence, for example.
 fn renew_pair(knowledge: &Knowledge, state: &State, name: &str, conflict: &KnowledgeConflict) -> Option<DocumentWrite> {
     if conflict.pair.iter().all(|it| state.statement(it.name()) == Some(it)) {
         return None;

@@ -1,4 +1,5 @@
-//! Stores vectors beside their texts: for items, for observations, and in collections whose schema has `embed`.
+//! Computes embedding vectors through the node's embeddings endpoint, and stores them beside their texts: for the items
+//! and observations of the shared knowledge, and in collections whose schema has `embed`.
 //!
 //! The node that accepted a text computes its vector. If it cannot, other members take turns. A vector of another
 //! model is replaced only after a start. So two members with different models do not overwrite each other for ever.
@@ -29,6 +30,7 @@ use crate::runtime::supervisor::run_blocking;
 /// A text that a working endpoint has refused is sent again after this time.
 const REFUSED_RETRY: Duration = Duration::from_secs(600);
 
+/// The embedding of a text, and the model that computed it.
 #[derive(Debug)]
 pub(super) struct Vector {
     pub embedding: Embedding,
@@ -86,7 +88,7 @@ pub(super) fn request(knowledge: &Knowledge, name: &str, origin: Option<Origin>)
     }
 }
 
-/// Never returns.
+/// Computes the missing vectors in the background. Never returns.
 pub(super) async fn keep_up(knowledge: &Knowledge) {
     let Some(embedder) = knowledge.known.embedder.as_ref() else { return std::future::pending().await };
     tokio::join!(follow_documents(knowledge), embed_when_due(knowledge, embedder), embedder.monitor());
@@ -152,7 +154,7 @@ fn text_and_vector(knowledge: &Knowledge, name: &str, field: &str) -> Option<(St
     Some((text.to_owned(), Vector::of(&fields, text)))
 }
 
-/// A text that lacks its vector.
+/// A text whose embedding must still be computed, with the name of the document or the observation that it belongs to.
 #[derive(Debug, PartialEq)]
 struct Job {
     name: String,

@@ -1,4 +1,4 @@
-//! The Rust API for messages.
+//! The Rust API for the messages between workers and agents: send, read, subscribe and acknowledge.
 
 use std::fmt;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ pub struct Messages {
     may_read: Arc<dyn Fn(&str) -> bool + Send + Sync>,
 }
 
-/// The result of a send.
+/// The result of sending a message: its id, the receipt of the write, and the older messages that it pushed out of a
+/// full mailbox.
 #[derive(Debug, Clone)]
 pub struct Sent {
     /// The id of the message.
@@ -39,7 +40,8 @@ pub struct Sent {
     pub receipt: Receipt,
 }
 
-/// An event of [`Messages::subscribe`], with the position after it.
+/// What a subscription to an inbox yields: see [`Messages::subscribe`]. Each event comes with the position after it,
+/// which the receiver can acknowledge or resume from.
 #[derive(Debug, Clone, PartialEq)]
 pub enum InboxEvent {
     /// A message, or a notice about dropped messages.

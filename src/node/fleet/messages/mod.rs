@@ -7,7 +7,7 @@
 //! | `reports` | reports conflicts and contradictions to the affected receivers |
 //! | `quoting` | builds the messages that quote knowledge and conflicts |
 //!
-//! `data/expiry` removes expired messages.
+//! [`folkmoot_fleet::upkeep`] removes expired messages.
 
 mod handle;
 mod quoting;

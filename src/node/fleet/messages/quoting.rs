@@ -1,4 +1,6 @@
-//! Builds the messages that quote knowledge and conflicts. Every node builds the same ones from the same state.
+//! Builds the messages whose bodies the node writes itself: the broadcast of an item of knowledge, and the reports of
+//! contradictions and conflicts. They quote the affected texts and values, shortened to fit. Every node builds the same
+//! messages from the same state.
 
 use std::collections::BTreeSet;
 

@@ -35,6 +35,7 @@ const TURNS_MAX: u64 = 3;
 /// The maximum number of waiting reports. Each takes a few hundred bytes.
 const WAITING_MAX: usize = 100_000;
 
+/// A conflict about which this node may have to send messages.
 #[derive(Debug)]
 struct Report {
     /// The id of the conflict.
@@ -50,14 +51,15 @@ struct Waiting {
     serial: u64,
 }
 
-/// The reports that wait for this node's turn.
+/// The queue of conflicts that this node may have to report in messages. Each waits until it is this node's turn, so
+/// that usually only the first member sends the report.
 #[derive(Debug, Default)]
 struct Reports {
     waiting: Mutex<Waiting>,
     added: Notify,
 }
 
-/// Runs until the node stops.
+/// Reports conflicts to their receivers, until the node stops.
 pub(crate) async fn send_reports(node: DataNode) {
     let reports = Reports::default();
     tokio::select! {

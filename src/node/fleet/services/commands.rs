@@ -1,5 +1,5 @@
-//! The commands that checks and recoveries may run. A document only names a command, and the settings of each node
-//! define it. Otherwise every writer would have a shell on every host.
+//! Runs the shell commands that check or recover a service. A document only names a command, and the settings of each
+//! node define it. Otherwise every writer would have a shell on every host.
 
 use std::fmt;
 use std::process::Stdio;
@@ -25,7 +25,8 @@ const NOT_STARTED: [i32; 2] = [126, 127];
 /// The maximum number of attempts to reap killed processes, and the pause between two attempts.
 const REAPS: (u32, Duration) = (100, Duration::from_millis(50));
 
-/// A command line for `/bin/sh`, and its name. As text, it is `NAME=COMMAND` or `NAME for SERVICES=COMMAND`.
+/// A command line for `/bin/sh` that the node's settings offer under a name, so that services can use it as their
+/// health check or their recovery. As text, it is `NAME=COMMAND` or `NAME for SERVICES=COMMAND`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NamedCommand {
     /// The name that services use.
@@ -107,7 +108,7 @@ pub(super) async fn run(
     }
 }
 
-/// Kills a process group when it is dropped.
+/// A guard that kills the process group of a command when it is dropped, for example after a timeout.
 struct Group(Option<Pid>);
 
 impl Drop for Group {

@@ -1,4 +1,4 @@
-//! The Rust API for services.
+//! The Rust API for services with health checks: it defines and removes them, and reads their status.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use crate::data::DataNode;
 use crate::runtime::metrics::{Metric, gauge, labelled};
 use crate::{DocumentWrite, Missing, Receipt, WriteBody};
 
-/// The checks that a node may run. Documents cannot change these settings.
+/// The settings that limit what the health checks of this node may do: the addresses that they may connect to, and the
+/// commands that they may run. Documents cannot change these settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckSettings {
     /// The addresses that HTTP and TCP checks may connect to. The default is [`CheckTarget::INTERNAL`].
@@ -34,11 +35,12 @@ impl Default for CheckSettings {
     }
 }
 
-/// The settings that apply to the next check.
+/// The node's current [`CheckSettings`], which can be replaced while the node runs. Each check reads them anew.
 #[derive(Debug, Default)]
 pub(super) struct ActiveSettings(pub(super) parking_lot::Mutex<Arc<CheckSettings>>);
 
-/// The services of the cluster. See `docs/fleet/services.md`.
+/// A handle to the services of the cluster. It defines their health checks, and reads their status. See
+/// `docs/fleet/services.md`.
 #[derive(Clone, Debug)]
 pub struct Services {
     pub(in crate::fleet) node: DataNode,

@@ -1,4 +1,4 @@
-//! Looks up the addresses of names.
+//! Resolves the host names in health checks, with the resolver of the system.
 //!
 //! A lookup blocks a thread, and continues after its check has timed out. So all checks of one name share one lookup.
 //! Otherwise one name without an answer would use up the lookups of all other names.
@@ -21,7 +21,7 @@ const NO_SUCH_NAME: [&str; 5] =
 
 type Found = Result<Vec<IpAddr>, CheckOutcome>;
 
-/// The running lookups, by name.
+/// The DNS lookups that are in flight, by host name, so that concurrent checks of one name share one lookup.
 #[derive(Clone, Default)]
 pub(super) struct Lookups(Arc<Mutex<HashMap<String, Lookup>>>);
 

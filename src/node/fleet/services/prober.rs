@@ -1,4 +1,4 @@
-//! Runs HTTP and TCP checks.
+//! Carries out the health checks of a real node: HTTP requests, TCP connections and commands.
 //!
 //! A check looks up the addresses of its name once, drops those that the settings do not allow, and connects to the
 //! rest. So a name cannot change its address between the test and the connection (DNS rebinding).
@@ -52,6 +52,7 @@ pub(crate) async fn check(services: Services) {
     }
 }
 
+/// The [`Prober`] of a real node, which uses the network and starts processes.
 #[derive(Clone)]
 pub(crate) struct NodeProber {
     services: Services,
@@ -71,7 +72,8 @@ enum Tls {
     Unverified,
 }
 
-/// Finds the allowed addresses of a host.
+/// The DNS resolver of the health checks. It returns only those addresses of a host that the node's settings allow a
+/// check to connect to.
 #[derive(Clone)]
 struct Resolver {
     services: Services,
@@ -79,7 +81,8 @@ struct Resolver {
     allows_loopback: bool,
 }
 
-/// Carries the outcome of a failed lookup through the HTTP client.
+/// The error of the [`Resolver`] for a host without a usable address. It carries the outcome of the check through the
+/// HTTP client.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct NoAddress(CheckOutcome);

@@ -45,8 +45,8 @@ const RESERVED: [IpNet; 15] = [
     v6([0xff00, 0], 8),
 ];
 
-/// Addresses that checks may connect to: `internal`, `loopback`, `private`, `public`, `none`, one address, or a network
-/// such as `10.1.0.0/16`.
+/// One entry in the list of addresses that health checks may connect to: `internal`, `loopback`, `private`, `public`,
+/// `none`, one address, or a network such as `10.1.0.0/16`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckTarget(Scope);
 

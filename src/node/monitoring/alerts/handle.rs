@@ -1,4 +1,5 @@
-//! Evaluates the rules: once a second, and whenever somebody asks for the alerts.
+//! The handle [`Alerts`], and the task that evaluates the rules of the alerts: once a second, and whenever somebody
+//! asks for the alerts. An alert that fires or is resolved goes to the log, the audit and the webhook.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,13 +35,14 @@ const EVALUATE_EVERY: Duration = Duration::from_secs(1);
 /// The kind of the notification about a conflict that a policy has escalated. It is no alert of the node.
 const OVERDUE: &str = "conflict_overdue";
 
-/// The alerts of a node.
+/// Lists the alerts and the health score of a node, and configures their rules and their webhook.
 #[derive(Debug, Clone)]
 pub struct Alerts {
     monitor: Arc<Monitor>,
 }
 
-/// The state of a node's alerts.
+/// The state that all [`Alerts`] handles of a node share: the evaluator of the rules, the queue for the webhook, and
+/// the latest measurements of the limits.
 #[derive(Debug, Default)]
 pub(crate) struct Alerting {
     /// Lock it before the replica, and never while you hold the replica's lock.
@@ -64,7 +66,7 @@ struct State {
     clock_ahead_ms: u64,
     /// The number in the id of the last notification.
     notifications: u64,
-    /// The number of changes of the members, and whether two of them had the same name after these.
+    /// Caches whether two members have the same name, with the count of membership changes at which that was checked.
     namesakes: Option<(u64, bool)>,
 }
 

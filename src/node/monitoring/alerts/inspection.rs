@@ -1,7 +1,8 @@
-//! Finds the conditions that need documents. This runs in the background, so a request for the alerts reads none.
+//! Runs the *inspections*: periodic checks that read documents to find conditions for alerts, such as a VM that is down
+//! or a queue that is stuck. They run in the background, so a request for the alerts reads no documents.
 //!
-//! Each inspection pauses in proportion to its cost. So many tokens do not delay the alert for a split VM. An
-//! inspection that found nothing pauses longer, until something changes.
+//! Each inspection pauses in proportion to its own cost. So the slow check of many access tokens does not delay the
+//! alert for a VM that runs on two hosts. An inspection that found nothing pauses longer, until something changes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,7 +26,8 @@ const QUIET_PAUSE_MIN: Duration = Duration::from_secs(5);
 /// Slow voters delay the inspections by at most this time.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Returns `None` if this node cannot tell now. The earlier conditions then stay.
+/// A periodic check that returns the conditions for alerts that hold now. It returns `None` if this node cannot tell at
+/// the moment, and the earlier conditions then stay.
 type Inspection = fn(&Monitor, &mut Notes) -> Option<Vec<Condition>>;
 
 const INSPECTIONS: [(&str, Inspection); 9] = [
@@ -40,18 +42,19 @@ const INSPECTIONS: [(&str, Inspection); 9] = [
     ("limits", |monitor, notes| Some(limits::inspect(monitor, &mut notes.counts))),
 ];
 
-/// What the inspections remember.
+/// The state that the periodic checks for alerts keep from one run to the next.
 #[derive(Default)]
 struct Notes {
     jobs: jobs::Jobs,
     counts: limits::Counts,
 }
 
-/// The time at which an inspection runs again.
+/// The time at which an inspection, one of the periodic checks for alerts, runs again.
 #[derive(Clone, Copy)]
 struct Due {
     at: Instant,
-    /// Set if the inspection found nothing. It then waits until this time, unless the activity differs from this one.
+    /// Set if the inspection found nothing: a later time, and the count of the node's activity. The inspection then
+    /// waits until that time, unless the count changes.
     quiet: Option<(Instant, u64)>,
 }
 
@@ -89,7 +92,8 @@ pub(crate) async fn inspect_regularly(monitor: Arc<Monitor>) {
     }
 }
 
-/// It leaves out the time in which the thread waits. A busy host must not get its alerts later.
+/// The processor time of this thread, which measures the cost of an inspection. It leaves out the time in which the
+/// thread waits, because a busy host must not get its alerts later.
 fn processor_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
@@ -98,7 +102,8 @@ pub(super) fn condition(kind: &str, subject: &str, text: String, advice: String)
     Condition { subject: subject.to_owned(), advice: Some(advice), ..Condition::new(kind, text) }
 }
 
-/// Texts name times instead of ages, because subscribers get an event for each new text.
+/// Converts a time for the text of an alert. Texts name times instead of ages, because subscribers get an event for
+/// each new text.
 pub(super) fn time(wall_ms: u64) -> jiff::Timestamp {
     jiff::Timestamp::from_second((wall_ms / 1_000).cast_signed()).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! The conditions of the jobs of `folkmoot lock run --once`.
+//! Finds the conditions for the alerts `job_failed` and `job_missed`. A job is a command that
+//! `folkmoot lock run --once` runs once in each period, on one host of the cluster.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +14,13 @@ use super::inspection::{condition, quoted, time};
 use crate::cluster::lock::Lock;
 use crate::monitoring::Monitor;
 
-/// A wrong time zone is no reason to ignore a run.
+/// How far the start of a run may be ahead of this node's clock. It is a whole day, because a wrong time zone is no
+/// reason to ignore a run.
 const AHEAD_MS_MAX: u64 = 86_400_000;
 
-/// A holder that dies reports no end. Only voters see that its lease is over.
+/// Checks the periodic jobs for alerts, and remembers the runs that seem to have lost their lock. If the host of a run
+/// dies, it reports no end, and the run stays recorded as running. Only the voters see that the lease of its lock is
+/// over.
 #[derive(Default)]
 pub(super) struct Jobs {
     /// The locks and tokens of runs that seem to have lost their lock. The value is true if a quorum has confirmed it.

@@ -1,4 +1,4 @@
-//! Reads the file of the setting `alerts_file`.
+//! Reads the TOML file that the setting `alerts_file` names. It has the user's rules for alerts, and the webhook.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +11,8 @@ use reqwest::Url;
 use reqwest::header::HeaderValue;
 use serde::Deserialize;
 
-/// The default has the built-in alerts, and no webhook.
+/// The rules that raise alerts, and the webhook that is told about them. The default has the built-in alerts, and no
+/// webhook.
 #[derive(Debug, Clone, Default)]
 pub struct AlertSettings {
     /// The conditions that raise alerts.
@@ -20,7 +21,8 @@ pub struct AlertSettings {
     pub webhook: Option<Webhook>,
 }
 
-/// The receiver of notifications. Its URL is a secret, because many services put a token into the path.
+/// The HTTP endpoint to which the node posts notifications about alerts. Its URL is a secret, because many services put
+/// a token into the path.
 #[derive(Clone)]
 pub struct Webhook {
     pub(super) url: Url,
@@ -35,7 +37,8 @@ impl fmt::Debug for Webhook {
     }
 }
 
-/// The text never quotes the webhook's URL or its authorization.
+/// The reason why the file with the settings of the alerts could not be loaded. The message never quotes the webhook's
+/// URL or its authorization, because they are secrets.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AlertSettingsError {
@@ -89,7 +92,8 @@ impl std::str::FromStr for AlertSettings {
     }
 }
 
-/// The parser quotes a value that it does not expect. This value can be a secret in the wrong place.
+/// Rewrites an error of the parser so that it does not quote the unexpected value, which can be a secret in the wrong
+/// place.
 fn without_value(message: &str) -> String {
     match message.rsplit_once(", expected ").filter(|_| !message.starts_with("unknown field")) {
         Some((_, "struct RuleSpec")) => "a rule must be a table. Put all other keys before the rules".to_owned(),

@@ -1,4 +1,5 @@
-//! Finds the events of the timeline that no write announces: lost members, new voters, and alerts.
+//! Finds the events for the timeline in the audit log that no write of a document records: a member becomes unreachable
+//! or returns, the voters change, or an alert fires or ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,8 @@ const START_MS: u64 = 10_000;
 const HOSTS_MAX: usize = 256;
 const TEXT_BYTES_MAX: usize = 200;
 
+/// Compares the members and the voters with their last known state, and collects their changes and those of the alerts
+/// as entries for the audit log.
 #[derive(Debug, Default)]
 pub(super) struct Timeline {
     /// The unreachable members that are not recorded yet, each with the monotonic time of its first absence.

@@ -26,6 +26,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The bounded queue of notifications that wait for delivery to the webhook.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     queue: Mutex<Queue>,
@@ -49,7 +50,8 @@ struct Queued {
     severity: AlertSeverity,
 }
 
-/// A failed attempt. The cause contains no part of the URL's path or query.
+/// A failed attempt to post a notification to the webhook. The cause contains no part of the URL's path or query,
+/// because these can be secret.
 struct Failure {
     cause: String,
     is_temporary: bool,

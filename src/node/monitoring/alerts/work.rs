@@ -1,4 +1,5 @@
-//! The conditions of critical conflicts, VMs, services, queues and tokens.
+//! Finds the conditions for the alerts about the user's workload: critical conflicts, VMs that are down or may run
+//! twice, unavailable services, stuck task queues, and expiring access tokens.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,8 @@ use crate::monitoring::Monitor;
 const PAGE: usize = 256;
 /// The maximum number of conditions of one kind of conflict. Each evaluation visits them.
 const CONFLICTS_MAX: usize = 1_024;
-/// A service is not reported while a standby takes over its checks. This many standbys before it may be off.
+/// A service is not reported while a standby takes over its checks. The wait allows for this many earlier standbys that
+/// are off.
 const STANDBYS_OFF: usize = 2;
 /// Workers that hold tasks may just have long tasks. So their queue may stand still for this many times as long.
 const BUSY_PATIENCE: f64 = 12.0;
@@ -201,7 +203,8 @@ pub(super) fn queues(monitor: &Monitor) -> Option<Vec<Condition>> {
     Some(Tasks::of(&monitor.node).activity().ok()?.iter().filter_map(standstill).collect())
 }
 
-/// A long queue that moves is not stuck.
+/// The condition `queue_stuck` of a queue in which tasks wait. Its value is the time without progress, because a long
+/// queue that moves is not stuck.
 fn standstill(QueueActivity { queue, depth, waiting_ms, idle_ms, .. }: &QueueActivity) -> Option<Condition> {
     let seconds = (*waiting_ms)?.min(idle_ms.unwrap_or(u64::MAX)) as f64 / 1e3;
     let (value, cause, advice) = match depth.iter().any(|(state, count)| state.is_held() && *count > 0) {
@@ -213,7 +216,7 @@ fn standstill(QueueActivity { queue, depth, waiting_ms, idle_ms, .. }: &QueueAct
     Some(Condition { value: Some(value), ..condition("queue_stuck", queue, text, advice) })
 }
 
-/// Also counts the `active` tokens.
+/// The conditions of access tokens that are about to expire. Also stores the number of active tokens in `active`.
 pub(super) fn tokens(monitor: &Monitor, active: &mut usize) -> Option<Vec<Condition>> {
     let now_ms = monitor.node.look(|replica| replica.membership().synced(monitor.node.now()))?.wall_ms;
     let (tokens, _) = AccessTokens::of(&monitor.node).list(None, 2 * TOKENS_MAX).ok()?;
@@ -221,8 +224,9 @@ pub(super) fn tokens(monitor: &Monitor, active: &mut usize) -> Option<Vec<Condit
     Some(unreplaced(tokens, now_ms))
 }
 
-/// A token is replaced if another one with its name lasts longer. One that has expired is still reported, because its
-/// client now fails. That ends after another lifetime, so that the tokens of short jobs need no revocation.
+/// The conditions of the tokens that expire without a replacement, which is a token with the same name that lasts
+/// longer. A token that has expired is still reported, because its client now fails. The report ends after another
+/// lifetime of the token, so that the tokens of short jobs need no revocation.
 fn unreplaced(mut tokens: Vec<AccessToken>, now_ms: u64) -> Vec<Condition> {
     tokens.retain(|token| token.state != TokenState::Revoked);
     tokens.sort_by_key(|token| token.expires_ms.unwrap_or(u64::MAX));

@@ -1,4 +1,5 @@
-//! The ends of a circuit, as a libp2p transport. The address of a circuit is `/p2p/<relay>/p2p-circuit`.
+//! The libp2p transport for *circuits*: connections that another member relays, because the two nodes cannot dial each
+//! other. It opens circuits and accepts them. The address of a circuit is `/p2p/<relay>/p2p-circuit`.
 
 use std::future::{Ready, ready};
 use std::io;

@@ -27,7 +27,8 @@ const KNOCK_MAX: Duration = Duration::from_secs(3);
 
 pub type Token = [u8; 16];
 
-/// Asks a peer to test the addresses of the sender.
+/// A request that asks a peer to dial the sender back at these addresses, so that the sender learns whether it is
+/// behind a NAT. The random token lets the peer check that it has reached the sender, and not another host.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DialBack {
     pub token: Token,

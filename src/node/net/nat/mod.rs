@@ -1,4 +1,4 @@
-//! Links for hosts that can only dial out.
+//! NAT traversal: links for hosts that can only dial out.
 //!
 //! A node asks each peer to dial it back. So it learns whether it is behind a NAT, and at which address others reach
 //! it. If it is behind a NAT and cannot dial a member, it asks a *relay* for a *circuit*. The relay is a member with

@@ -1,7 +1,8 @@
 //! Decides when to ask peers to dial this node back, and concludes whether it is behind a NAT. The caller passes in the
 //! time, in ms.
 //!
-//! The node asks once on each new link. After failures, it keeps asking one peer, until that peer succeeds.
+//! The node asks once on each new link. After failures, it keeps asking the peer that has failed most often, until that
+//! peer reaches it.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +14,14 @@ use folkmoot_core::engine::message::Reachability;
 const FAILURES_MIN: u32 = 2;
 /// The wait after the first failure. It doubles with each further one.
 const RETRY_MS_MIN: u64 = 500;
-/// So an opened firewall is noticed within a minute.
+/// The longest wait between two requests, so that an opened firewall is noticed within a minute.
 const RETRY_MS_MAX: u64 = 60_000;
-/// The failures of a peer count this long after its link has ended. So its restart changes no voters.
+/// The failures of a peer still count for this long after its link has ended. Otherwise a restart of that peer could
+/// change this node's reachability, and with it the choice of voters.
 const REMEMBERED_MS: u64 = 600_000;
 
+/// Concludes whether this node is behind a NAT, from the attempts of its peers to dial it back. It also schedules the
+/// requests for these attempts.
 #[derive(Debug, Default)]
 pub struct Reach {
     peers: BTreeMap<NodeId, Peer>,

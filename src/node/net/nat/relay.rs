@@ -1,4 +1,5 @@
-//! The middle of a circuit. A circuit has no limit in time or in bytes, because it carries an ordinary link.
+//! Relays a connection between two members that cannot dial each other, by copying bytes between a stream to each of
+//! them. Such a *circuit* has no limit in time or in bytes, because it carries an ordinary link.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,7 +27,8 @@ pub(super) struct Relay {
     circuits: Mutex<BTreeMap<NodeId, usize>>,
 }
 
-/// Counts a circuit until it is dropped.
+/// A permit for one relayed connection (a circuit). Until it is dropped, it counts towards the relay's limit for each
+/// of the two members.
 struct Permit<'a>(&'a Relay, [NodeId; 2]);
 
 impl Relay {

@@ -1,4 +1,6 @@
-//! Streams beside the link. Each begins with one request, and its answer. Both are JSON, after a length of two bytes.
+//! The requests of NAT traversal, which ask a peer to relay a connection or to dial this node back. Each request opens
+//! a stream of its own beside the peer's link. The stream begins with the request and its answer. Both are JSON, after
+//! a length of two bytes.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -57,7 +59,8 @@ pub async fn read<T: DeserializeOwned>(stream: &mut Stream) -> io::Result<T> {
     Ok(serde_json::from_slice(&json)?)
 }
 
-/// Lets any task send requests. The swarm loop opens the streams, on the connection that carries the peer's link.
+/// A handle with which any task can send a request of NAT traversal to a peer. The swarm loop opens a stream for each
+/// request, on the connection that carries the peer's link.
 #[derive(Debug, Clone)]
 pub struct Requester(pub mpsc::Sender<(NodeId, Open)>);
 
@@ -73,7 +76,8 @@ impl Requester {
     }
 }
 
-/// Hands a new stream to the task that waits for it.
+/// An order to open a stream for a request, in the form of a libp2p upgrade. When the stream is open, the upgrade hands
+/// it to the task that waits for it.
 #[derive(Debug)]
 pub struct Open(oneshot::Sender<Stream>);
 
@@ -97,7 +101,8 @@ impl OutboundUpgrade<Stream> for Open {
     }
 }
 
-/// Its event has a stream only if the peer has opened it.
+/// The libp2p handler that opens and accepts the request streams of NAT traversal on one connection. Its event carries
+/// a stream only if the peer has opened that stream.
 type Handler = OneShotHandler<ReadyUpgrade<StreamProtocol>, Open, Option<Stream>>;
 
 fn handler() -> Handler {
@@ -106,10 +111,11 @@ fn handler() -> Handler {
     Handler::new(SubstreamProtocol::new(ReadyUpgrade::new(PROTOCOL), ()), config)
 }
 
-/// The libp2p behaviour that opens the streams. Its events are the streams that peers open.
+/// The libp2p behaviour that opens the streams for the requests of NAT traversal (relaying and dial-backs). Its events
+/// are the streams that peers open.
 #[derive(Default)]
 pub struct Requests {
-    /// They need no waker, because the same task queues them and then polls the swarm.
+    /// Commands and events for libp2p. They need no waker, because the same task queues them and then polls the swarm.
     orders: VecDeque<ToSwarm<(ConnectionId, Stream), Open>>,
 }
 

@@ -1,7 +1,8 @@
-//! Decides when to ask for a circuit to a member, and at which relay. The caller passes in the time, in ms.
+//! Decides when to open a *circuit* (a relayed connection) to a member, and through which relay. The caller passes in
+//! the time, in ms.
 //!
-//! A *round* tries each relay once, the best first. Each failed round doubles the wait. A long wait delays nothing:
-//! a member that comes back opens its own circuits.
+//! A *round* tries each relay once, the best first, and each failed round doubles the wait. A long wait does not delay
+//! a reconnection, because a member that comes back opens its own circuits.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,8 @@ use crate::net::backoff::{Backoff, Urgency};
 
 /// A direct dial gets this head start, unless one has failed already. RFC 8305 uses the same delay.
 const HEAD_START_MS: u64 = 250;
-/// The attempts are forgotten when a connection has lasted this long. So a peer that closes each one gets the backoff.
+/// The failed attempts are forgotten only when a connection has lasted this long. So this node also backs off from a
+/// peer that closes every connection at once.
 const STABLE_MS: u64 = 2_000;
 /// The maximum number of concurrent attempts. It lets a node reach a full mesh in one step.
 const DIALS_MAX: usize = 32;
@@ -20,9 +22,9 @@ const DIALS_MAX: usize = 32;
 /// How well a peer suits as a relay. The variants are ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RelayRank {
-    /// All can dial the peer, and it is in the region of this node.
+    /// All members can dial the peer, and it is in the region of this node.
     Near,
-    /// All can dial the peer.
+    /// All members can dial the peer, but it is in another region.
     Far,
     /// The peer may be behind a NAT itself.
     Doubtful,

@@ -1,4 +1,5 @@
-//! The part of the swarm loop that tests addresses, opens circuits, and answers the requests of peers.
+//! NAT traversal within the swarm loop. It asks peers to dial this node back, opens relayed connections (*circuits*) to
+//! members that it cannot dial, and serves the same requests for its peers.
 
 use std::collections::HashMap;
 use std::io;
@@ -37,7 +38,8 @@ pub(in crate::net) struct Traversal {
     pub opens: mpsc::Receiver<(NodeId, Open)>,
 }
 
-/// What the tasks of single requests share. Each task ends with its stream.
+/// The state that the async tasks of NAT traversal share. Each task sends or answers one request, for a dial-back or a
+/// relayed connection, and ends with the stream of that request.
 struct Tasks {
     shared: Arc<Shared>,
     requester: Requester,

@@ -1,4 +1,5 @@
-//! Takes the snapshot for a checkpoint.
+//! Takes the snapshot of the state that a checkpoint (a backup) saves. Before that, it can read the consensus registers
+//! from the voters, and wait for the latest writes of the other members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,18 +20,22 @@ pub async fn capture(node: &DataNode, since: Option<&Mark>, wait: Duration) -> R
     prepare(node, wait).await?.take(node, since)
 }
 
-/// What the other members have answered.
+/// What a node has learned from its cluster before it takes the snapshot for a checkpoint: the consensus registers of
+/// the voters, whether it had a quorum, and the names of the members whose latest writes may be missing.
 pub(super) struct Answers {
     pub registers: Option<Arc<Registers>>,
-    /// A restore ranks files by this, and not by their registers.
+    /// True if the node had a quorum. A restore ranks files by this flag, and not by whether they have registers.
     pub quorum: bool,
     pub missing: Vec<String>,
 }
 
-/// The state of which a checkpoint was taken, as far as a restore needs it.
+/// Remembers the state at the last checkpoint, so that the node can skip the next one if a restore would give the same
+/// result. It tracks only what a restore needs: the documents, apart from periodic status reports, and the version of
+/// the set of voters.
 ///
-/// A restore needs no lease, because it frees all locks. It needs no single token either: its tokens start above the
-/// whole epoch of the voters, and rise with the time since the checkpoint. Decided fields change their documents.
+/// Leases do not count, because a restore frees all locks. Single fencing tokens do not count either: the tokens of a
+/// restored cluster start above the whole epoch of the voters, and rise with the time since the checkpoint. A field
+/// that the voters decide needs no tracking, because it also changes its document.
 #[derive(Debug, Default)]
 pub(super) struct Saved {
     baseline: Baseline,
@@ -38,7 +43,7 @@ pub(super) struct Saved {
 }
 
 impl Saved {
-    /// Moves to the present. Returns true if a restore would now give something else.
+    /// Updates this record to the current state. Returns true if a new checkpoint would restore something different.
     pub fn advance(&mut self, node: &DataNode) -> Result<bool, CheckpointsError> {
         let has_changed = node.inner.with_replica(|replica, _| {
             let voters = replica.ballots().voters().map(|voters| voters.version);
@@ -49,7 +54,8 @@ impl Saved {
     }
 }
 
-/// A single voter has a quorum even if its data is old.
+/// True if this node has a quorum and has caught up. The quorum alone is not enough, because a single voter has one
+/// even if its data is old.
 pub(super) fn has_quorum(replica: &Replica) -> bool {
     replica.membership().has_quorum() && replica.membership().has_caught_up()
 }

@@ -1,4 +1,5 @@
-//! Names, lists and reads the checkpoints of a destination. There is no index that could be lost or outdated.
+//! Names, lists and reads the checkpoints in a *destination*, which is a directory or an S3 bucket. It works from the
+//! files alone, so there is no index that could be lost or outdated.
 //!
 //! An id is `cp-<milliseconds>-<series>`. A *series* is the checkpoints of one node in one cluster, so nodes that share
 //! a destination never use the same name. A *chain* is a full checkpoint and the incremental ones that build on it.

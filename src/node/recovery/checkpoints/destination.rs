@@ -1,4 +1,5 @@
-//! Files in a directory or in an S3 bucket. This module does not know what the files contain.
+//! The *destination* of checkpoints: a directory or an S3 bucket, behind one interface that lists, reads, writes,
+//! renames and deletes files. This module does not know what the files contain.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -28,9 +29,9 @@ const WRITE_BYTES: usize = 2 << 20;
 /// [`Destination::replace`] adds this to the name of an unfinished file.
 pub(super) const TEMPORARY: &str = ".tmp";
 
-/// The bytes of a new file.
+/// The content of a file that is being written, as a stream of chunks, so that the whole file is never in memory.
 pub(super) type Pieces<'a> = BoxStream<'a, io::Result<Vec<u8>>>;
-/// Files by their names.
+/// The files in a checkpoint directory or bucket by their names, each with its size and modification time.
 pub(super) type Listing = BTreeMap<String, Listed>;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,6 +40,7 @@ pub(super) struct Listed {
     pub modified: Option<SystemTime>,
 }
 
+/// The place where checkpoints are stored: a directory, or a prefix in an S3 bucket.
 #[derive(Clone, Debug)]
 pub(super) struct Destination {
     storage: Storage,

@@ -1,4 +1,5 @@
-//! Turns a snapshot into the pieces of a file. Only a few of them are in memory at a time.
+//! Compresses and encrypts a snapshot into a checkpoint file, as a stream of pieces. Only a few pieces are in memory at
+//! a time.
 
 use std::num::NonZero;
 use std::sync::LazyLock;

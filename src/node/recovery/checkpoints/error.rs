@@ -5,7 +5,8 @@ use folkmoot_core::engine::checkpoint::CheckpointError;
 use crate::store::{EnvelopeError, READ_ONLY_ADVICE};
 use crate::{Broken, RunError};
 
-/// The reason why an operation on checkpoints failed. No error leaves a broken chain behind.
+/// The reason why an operation on checkpoints failed. No failure leaves an incremental checkpoint without the files
+/// that it builds on.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckpointsError {

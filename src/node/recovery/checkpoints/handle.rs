@@ -1,4 +1,5 @@
-//! The operations on the checkpoints in a node's destination.
+//! The operations that programs and the API use on checkpoints (backups of the whole state): create, list, verify,
+//! export and delete. Also reports their status and metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +22,8 @@ use crate::data::read::page;
 use crate::runtime::metrics::{counter, gauge};
 use crate::runtime::names::name_of;
 
-/// The checkpoints in a node's destination, including those of other nodes.
+/// The handle that creates, lists, verifies, exports and deletes checkpoints (backups of the whole state). It covers
+/// all checkpoints in the node's backup directory or bucket, including those of other nodes.
 #[derive(Clone)]
 pub struct Checkpoints {
     node: DataNode,

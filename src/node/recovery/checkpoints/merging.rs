@@ -1,7 +1,8 @@
-//! Chooses the files of shipped changes to merge.
+//! Chooses which small backup files to merge. Between two checkpoints, a node *ships* its changes by uploading a small
+//! incremental file several times a second, and a restore would be slow if it had to read each of them.
 //!
-//! A merged file is its parts, one after the other, under the name of the last part. So a restore can still stop at
-//! each of them, and the next file keeps its parent.
+//! A merged file is the concatenation of its parts, under the name of the last part. So a restore can still stop at
+//! each part, and the next file keeps its parent.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ const CONTENT_BYTES_MAX: usize = 16 << 20;
 const RUN_FILES_MAX: usize = 256;
 const RUN_BYTES_MAX: u64 = 512 << 20;
 
-/// The files that this node has shipped on top of one checkpoint, the oldest first.
+/// The incremental files that this node has uploaded (*shipped*) on top of one checkpoint, the oldest first. It keeps
+/// the content of small files in memory, so that they can be merged.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Run {
     /// The id of the checkpoint.
@@ -34,7 +36,8 @@ struct Shipped {
     content: Option<Arc<[u8]>>,
 }
 
-/// The parts of a merged file, and its content.
+/// A planned merge of consecutive incremental backup files: their concatenated content, the id of the last file, which
+/// this content replaces, and the ids of the others, which are then deleted.
 pub(super) struct Merge {
     pub replaced: String,
     pub deleted: Vec<String>,
@@ -46,7 +49,7 @@ impl Run {
         Self { base: base.to_owned(), files: Vec::new() }
     }
 
-    /// Of a large file, `content` can be any start that is larger than [`SMALL_BYTES`].
+    /// Adds a shipped file. For a large file, `content` can be any prefix that is longer than [`SMALL_BYTES`].
     pub fn push(&mut self, id: &str, bytes: u64, content: &[u8]) {
         let kept: usize = self.files.iter().flat_map(|file| &file.content).map(|content| content.len()).sum();
         let content = (content.len() <= SMALL_BYTES && kept < CONTENT_BYTES_MAX).then(|| content.into());
@@ -67,7 +70,8 @@ impl Run {
         files.find(|(name, bytes)| listing.get(name).is_none_or(|listed| listed.bytes != *bytes)).map(|(name, _)| name)
     }
 
-    /// The newest file stays alone, so that its first header shows the progress of this node.
+    /// The next files to merge, if any. The newest file is never merged, so that its first header shows other members
+    /// how far this node has shipped.
     pub fn next_merge(&mut self) -> Option<Merge> {
         let (_, older) = self.files.split_last_mut()?;
         let fits = |parts: &&[Shipped]| parts.iter().all(|part| part.content.is_some() && part.level == parts[0].level);

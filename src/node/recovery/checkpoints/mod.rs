@@ -19,7 +19,8 @@
 //! ```
 //!
 //! No checkpoint gets its final name before it was read back and verified, and none changes afterwards. No file is in
-//! memory as a whole. A node never deletes the files of another node or cluster, unless an operator asks for it.
+//! memory as a whole. Unless an operator asks for it, a node never deletes the checkpoints of another node or cluster,
+//! except for the old ones of members that have left its cluster.
 
 mod capture;
 mod catalog;

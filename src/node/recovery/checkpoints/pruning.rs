@@ -1,4 +1,5 @@
-//! Deletes files: by the retention rule, for the disk budget, and those of departed members.
+//! Deletes old checkpoints, and the incremental files of changes that build on them. Files go when the retention rule
+//! no longer keeps them, when disk space is short, or some time after their member has left the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,8 +17,8 @@ use crate::runtime::shared::block_in_place;
 
 /// A checkpoint that does not fit waits at most this long for the history to shrink.
 const HISTORY_WAIT: Duration = Duration::from_secs(30);
-/// With a short `forget_after`, a member is forgotten before its files are old. Its id is then found among this many of
-/// the last starts.
+/// With a short `forget_after`, a member is forgotten before its files are old enough to delete. To find its id, the
+/// node then searches this many of the most recent incarnations.
 const RECENT_STARTS: usize = 4_096;
 
 impl Writer {
@@ -117,7 +118,8 @@ impl Writer {
         }
     }
 
-    /// The newest checkpoint always stays. After many deletions, a new one is much smaller.
+    /// Writes a new full checkpoint if the state has become much smaller than the last one, as it does after many
+    /// deletions. The newest checkpoint always stays, so only a new one can free its space.
     async fn replace_large(&self, node: &DataNode, series: &mut Series) {
         let state_bytes = node.inner.replica.read().state().bytes() as u64;
         let newest_full = series.files.iter().find(|view| view.parent.is_none());
@@ -129,7 +131,7 @@ impl Writer {
         }
     }
 
-    /// Frees space for a checkpoint that did not fit. Returns false if the budget has no say in the destination.
+    /// Frees space for a checkpoint that did not fit. Returns false if the disk budget does not cover the destination.
     pub(super) async fn make_room(&self, node: &DataNode, series: &mut Series) -> bool {
         if self.is_local {
             let mut shortage = node.inner.disk_budget.shortage.subscribe();

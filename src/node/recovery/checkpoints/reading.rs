@@ -1,4 +1,5 @@
-//! Reads chains from a destination, piece by piece.
+//! Reads a *chain* of checkpoints (a full one, and the incremental ones that build on it) from a directory or a bucket,
+//! piece by piece.
 //!
 //! The decoding runs on its own thread, and asks the calling task for each piece. So each read has its time limit, and
 //! the thread ends when the caller gives up.
@@ -28,7 +29,7 @@ const NEWEST_FILES: usize = 32;
 /// A checkpoint as one full file that is not encrypted, in pieces. After an error, the file is incomplete.
 pub type Export = BoxStream<'static, Result<Vec<u8>>>;
 
-/// A file that is being read.
+/// A checkpoint file that is being read and decrypted piece by piece, from a directory or a bucket.
 struct Download {
     name: String,
     bytes: u64,
@@ -36,7 +37,8 @@ struct Download {
     start: Vec<u8>,
 }
 
-/// The content of a file, for the thread that decodes it.
+/// A blocking reader of one checkpoint file, for the thread that decodes it. It asks the async task that downloads the
+/// file for each next piece.
 pub(super) struct Input {
     number: usize,
     piece: io::Cursor<Vec<u8>>,
@@ -65,7 +67,8 @@ impl Read for Input {
     }
 }
 
-/// Reads one file, or the chain that ends with it.
+/// A reader for one checkpoint file, or for the whole chain that ends with it: the full checkpoint, and the incremental
+/// files up to this one.
 #[derive(Clone)]
 pub(super) struct Reading {
     destination: Destination,

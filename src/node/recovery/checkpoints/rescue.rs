@@ -14,7 +14,8 @@ use crate::runtime::handle::wall_ms;
 use crate::runtime::open::read_store;
 use crate::store::{self, Cipher, DataDir, LogDir, OpenError};
 
-/// The readable data of a store.
+/// What could be rescued from a store whose write-ahead log is damaged: a snapshot of the readable state, and how many
+/// commits it lacks at least.
 #[derive(Debug)]
 pub struct Rescued {
     /// The state that could be read.

@@ -1,4 +1,6 @@
-//! Ships the changes between two checkpoints, as small incremental checkpoints.
+//! Continuous backup. Between two checkpoints, a node *ships* its changes: it uploads them to the checkpoints'
+//! directory or bucket several times a second, as small incremental checkpoints. So a disaster loses only the last
+//! moments of writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +25,8 @@ use super::writer::{Writer, checkpoint_series};
 use crate::data::DataNode;
 use crate::runtime::shared::block_in_place;
 
-/// A disaster loses the writes of this time, and those of an upload that has not finished.
+/// The interval between two uploads. A disaster loses the writes of this time, and those of an upload that has not
+/// finished.
 const SHIP_EVERY: Duration = Duration::from_millis(250);
 /// This long after a change, a member checks that the destination has it.
 const CHECK_AFTER: Duration = Duration::from_secs(2);
@@ -36,6 +39,8 @@ const LISTED_MS: u64 = 60_000;
 /// A stopping node ships its last changes within this time.
 const LAST_WAIT: Duration = Duration::from_secs(2);
 
+/// The state of the continuous upload of changes between checkpoints. The task that uploads them shares it with the
+/// writer of the checkpoints.
 #[derive(Debug, Default)]
 pub(super) struct Shipping {
     state: Mutex<State>,
@@ -61,7 +66,7 @@ struct State {
     standby: Standby,
     /// True if this node's own files lack changes.
     has_news: bool,
-    /// Since when this node should have shipped them.
+    /// Since when these changes have been waiting for this node to ship them.
     waiting_since: Option<Instant>,
     /// The number of ops before the latest change. A file with more ops is newer.
     ops_before_news: u64,
@@ -170,7 +175,8 @@ struct Shipper<'a> {
     node: &'a DataNode,
 }
 
-/// What the shipper saw at its last look at the replica.
+/// What the task that uploads incremental backups last read from the replica. It uses this to notice new changes, and
+/// to record in each file whether the node had a quorum, and which members it could not reach.
 #[derive(Default)]
 struct Observed {
     baseline: Baseline,
@@ -223,7 +229,8 @@ impl Shipper<'_> {
         let has_news = self.node.inner.with_replica(|replica, now| {
             let changes = self.node.inner.member_changes();
             observed.quorum = has_quorum(replica);
-            // Without the voters, no event tells of a member to which this node has no link.
+            // Without a quorum, read the members each time, because no event then tells of a member to which this node
+            // has no link.
             if observed.member_changes.replace(changes) != Some(changes) || !observed.quorum || !had_quorum {
                 observed.read_members(replica);
             }
@@ -232,7 +239,8 @@ impl Shipper<'_> {
         })?;
         let mut state = self.state.lock();
         state.standby.on_members(&observed.alive);
-        // A restore hesitates if the newest file has no quorum.
+        // Ship a file when the quorum returns, because a restore may ask the operator to choose if the newest file has
+        // no quorum.
         state.has_news |= has_news || observed.quorum && !had_quorum;
         if has_news {
             state.ops_before_news = ops.min(observed.baseline.ops.saturating_sub(1));
@@ -326,7 +334,8 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// A lifecycle rule or a person deletes the oldest files first. They are not in the listing of a check.
+    /// True if the full checkpoint of the chain is gone. It needs a check of its own, because a lifecycle rule or a
+    /// person deletes the oldest files first, and `check` lists only recent ones.
     async fn lacks_full_checkpoint(&self) -> Result<bool> {
         let Some(id) = self.state.lock().full.clone() else { return Ok(false) };
         match self.writer.destination.read(&file_name(&id)?, 0..1).await {

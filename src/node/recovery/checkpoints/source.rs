@@ -1,4 +1,5 @@
-//! Reads checkpoints without a node, because no node is left after a disaster.
+//! Finds, verifies and loads the checkpoint for a path or URL that an operator gives. It needs no running node, because
+//! none is left after a disaster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,14 +15,16 @@ use crate::data::past::was_clock_behind;
 use crate::runtime::handle::wall_ms;
 use crate::store::{CheckpointKeys, Cipher};
 
-/// A member that wrote its last file within this time after another one lost it has failed. It was not cut off.
+/// If a member wrote its last file within this time after another member lost contact with it, it has crashed. It did
+/// not go on working behind a partition.
 const FAILED_WITHIN_MS: u64 = 3_000;
 /// Among files within this time, the number of ops decides, because a member behind a slow link ships old data.
 const CONCURRENT_MS: u64 = 60_000;
 /// A running cluster can merge or delete a file while it is read.
 const ATTEMPTS: usize = 3;
 
-/// A checkpoint file, or a directory or S3 prefix that stands for its newest state. This includes shipped changes.
+/// The backup to restore or inspect: one checkpoint file, or a directory or S3 prefix, which stands for the newest
+/// state saved there. That state includes the changes that were uploaded after the last checkpoint.
 #[derive(Clone, Debug)]
 pub struct Source {
     destination: Destination,
@@ -122,7 +125,7 @@ impl Source {
         Reading::new(&self.destination, name, "").check_alone(self.until_ms).await
     }
 
-    /// Of merged changes, this describes the last part that is in time.
+    /// Describes a file. For merged changes, it describes the last part that is not later than `until_ms`.
     async fn describe_file(&self, name: &str) -> Result<CheckpointView> {
         let first = self.destination.describe(name).await?;
         let is_pending = first.unreadable.is_none() && self.is_in_time(&first);
@@ -137,7 +140,7 @@ impl Source {
         Ok(CheckpointView { unreadable: Some(reason), ..first })
     }
 
-    /// For each series, the newest shipped changes that are in time.
+    /// For each series, the newest file of shipped changes that is not later than `until_ms`.
     async fn newest_changes(&self) -> Result<Vec<CheckpointView>> {
         let mut newest = BTreeMap::new();
         for id in ids_in(&self.destination.list("").await?, CHANGES) {
@@ -239,8 +242,9 @@ fn latest_ms(view: &CheckpointView) -> u64 {
     }
 }
 
-/// Hosts rarely fail in the same instant. So the last one ships without a quorum, but lacks nothing. Only a member that
-/// went on without it can have a better file.
+/// Keeps `best`, the files of other clusters, and the files that may have writes that `best` lacks. Hosts rarely fail
+/// in the same instant, so the last host ships without a quorum, but lacks nothing. Only a member that kept running
+/// while it was cut off from that host can have a better file.
 fn retain_alternatives(all: &mut Vec<CheckpointView>, best: &CheckpointView, last_seen_ms: &BTreeMap<String, u64>) {
     let own = all.iter().filter(|view| view.quorum && series_of(&view.id) == series_of(&best.id));
     let quorum_ms = own.map(|view| view.at).max().unwrap_or_default();

@@ -1,17 +1,19 @@
-//! Decides whether this node ships, or leaves that to another member.
+//! Decides whether this node *ships* (uploads the changes between checkpoints), or stands by while another member does.
 //!
 //! The members need no vote for this, because two shippers do no harm: each builds on its own checkpoints. A member
-//! ships unless it sees in the destination that another one keeps up. This also works without a quorum, and if one path
-//! names different disks. Members take over in the order of their ids. Otherwise all of them would flood a slow
-//! destination.
+//! ships unless the files in the destination show that another one keeps up. This also works without a quorum, and if
+//! the same path leads to a different disk on each host. Members take over in the order of their ids, because otherwise
+//! all of them would flood a slow destination.
 
 use folkmoot_core::clock::NodeId;
 
-/// So many members take over as soon as the shipper is lost. The second one helps if the first is lost too.
+/// This many members take over as soon as the shipper is lost. The second one helps if the first is lost too.
 const SUCCESSORS: usize = 2;
-/// Each member gives the one before it this many checks.
+/// Before a member takes over, it waits this many checks for each member that is ahead of it in the order.
 const CHECKS_PER_RANK: usize = 2;
 
+/// Decides whether this node uploads the changes between checkpoints itself, or leaves that to another member that
+/// keeps up.
 #[derive(Debug, Default)]
 pub(super) struct Standby {
     /// The member that ships instead of this one.
@@ -21,14 +23,15 @@ pub(super) struct Standby {
     last: Findings,
 }
 
-/// What a check has found out about the other members that are alive.
+/// What one check of the backup destination has shown about the uploads of the other live members. From this, the node
+/// decides whether it must upload the changes itself.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// The first member that has shipped the expected change.
     pub keeps_up: Option<NodeId>,
-    /// The id of their newest file.
+    /// The id of the newest file that any of these members has shipped.
     pub newest: Option<String>,
-    /// Those that use the destination, and have a lower id than this node.
+    /// The members that use the destination, and have a lower id than this node.
     pub earlier: Vec<NodeId>,
 }
 

@@ -1,4 +1,5 @@
-//! Writes a node's checkpoints: on a schedule, and on demand.
+//! Writes a node's checkpoints, on a schedule and on demand. A checkpoint is a full or incremental backup of the whole
+//! state. Each file is read back and verified before it gets its final name.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -79,7 +80,8 @@ pub(crate) struct Writer {
     pub(super) health: Mutex<Health>,
 }
 
-/// This node's own checkpoints.
+/// The checkpoints and incremental files of changes that this node itself has written to the backup destination, and
+/// the chain that its next checkpoint continues.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     /// The newest first.
@@ -92,7 +94,8 @@ pub(super) struct Series {
     saved: Option<Saved>,
 }
 
-/// The chain that the next checkpoint continues.
+/// The current chain of checkpoints: a full checkpoint and the incremental ones that build on it. The next checkpoint
+/// is added to it. When the chain has become too large or too old, the next checkpoint is a full one again.
 #[derive(Debug)]
 pub(super) struct Chain {
     full: Mark,
@@ -206,8 +209,9 @@ impl Writer {
         if node.inner.is_stopping() { Err(stopping) } else { Ok(()) }
     }
 
-    /// A restore takes the newest file. So a node must not write one with old or rejected data. But a node that finds
-    /// no member after its start still takes writes, and nobody else can ship them. Its files claim no quorum.
+    /// Fails if this node's state is not fit for a backup. A restore takes the newest file, so a node must not write
+    /// one with old or rejected data. The exception is a node that finds no member after its start: it still takes
+    /// writes, and nobody else can ship them. Its files claim no quorum.
     pub(super) fn check_state(&self, node: &DataNode) -> Result<()> {
         let replica = node.inner.replica.read();
         let ships_alone = || {
@@ -251,7 +255,8 @@ impl Writer {
             if !is_needed && self.confirm_last(node, &mut *self.series.lock().await).await {
                 continue;
             }
-            // If all members asked, each voter would send its registers to each of them, for ever.
+            // For local checkpoints, only voters ask the cluster. If all members asked, each voter would send its
+            // registers to each of them, for ever.
             let is_voter = node.look(|replica| replica.ballots().is_voter(&node.id()));
             let (wait, mut retry) = ((is_voter || !self.is_local).then_some(MEMBERS_WAIT), Duration::from_secs(1));
             while self.create(node, &mut *self.series.lock().await, wait).await.is_err() {
@@ -271,7 +276,7 @@ impl Writer {
             && self.survey(node, series).await.is_ok()
             && self.has_sound_chain(node, series).await;
         let (quorum, mut health) = (node.look(has_quorum), self.health.lock());
-        // A restore hesitates if the newest file has no quorum.
+        // A restore may ask the operator to choose if the newest file has no quorum.
         let is_as_good = health.last.as_ref().is_some_and(|last| last.quorum || !quorum);
         let is_confirmed = is_current && is_as_good && health.failure.is_none();
         if is_confirmed {

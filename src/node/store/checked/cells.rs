@@ -1,4 +1,5 @@
-//! Reads and writes the tree `cells` as [runs](crate::store::runs).
+//! Reads, writes and compacts the tree `cells`, the part of the store that has the documents. Its rows are kept in
+//! sorted [runs](crate::store::runs), as in a log-structured merge tree.
 //!
 //! Up to version 0.3, each row of this tree was a record of its own. Such a *loose* row stays until a flush replaces
 //! it, or until [`Store::convert`] moves it. Each batch that puts a key into a run also removes its loose row. So no
@@ -19,10 +20,11 @@ use crate::store::{StoreError, Visit};
 /// One step of a conversion moves at most this many rows. sled copies a page to remove each of them.
 const CONVERTED_ROWS_MAX: usize = 1_024;
 
-/// What a store remembers about its runs. A restart may lose all of it.
+/// The store's in-memory bookkeeping for its sorted runs: whether its format allows runs, and the progress of their
+/// compaction. A restart may safely lose all of it.
 #[derive(Debug, Default)]
 pub(super) struct Runs {
-    /// True if the file `FORMAT` keeps older programs away.
+    /// True if the version in the file `FORMAT` makes older programs refuse the store. They could not read its runs.
     are_allowed: bool,
     /// The running compaction, with the estimate of the live rows at its start.
     compaction: Option<(Compaction, u64)>,
@@ -31,9 +33,9 @@ pub(super) struct Runs {
 }
 
 impl Store {
-    /// Takes one step towards fewer runs and fewer hidden rows, or else towards reusing their space. Returns false if no
-    /// step was due. `live_bytes` is a high estimate of the size of the rows in `cells`. Neither an error nor a crash
-    /// changes what a scan finds.
+    /// Takes one step towards fewer runs and fewer hidden rows, or else towards reusing their space. Returns false if
+    /// no step was due. `live_bytes` is a high estimate of the size of the rows in `cells`. Neither an error nor a
+    /// crash changes what a scan finds.
     pub fn compact(&mut self, live_bytes: u64) -> Result<bool, StoreError> {
         Ok(self.merge_runs(live_bytes)? || self.redo_end.is_none() && self.change(|backend| backend.clean())?)
     }

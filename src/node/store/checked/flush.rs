@@ -1,4 +1,5 @@
-//! Writes a flush of any size with little memory. A large flush goes through the [redo file](crate::store::redo).
+//! Writes a *flush* (the changes of many commits) to the store atomically, with little memory however large it is. A
+//! large flush first goes into the [redo file](crate::store::redo), and from there into the store in small batches.
 
 use std::io;
 use std::path::Path;
@@ -20,7 +21,8 @@ const ROW_BYTES_MIN: usize = 512;
 /// A large flush needs this many times its size on the disk: once for the redo file, and about twice for the backend.
 const DISK_COPIES: u64 = 3;
 
-/// The progress of a large flush.
+/// A step that a large flush has completed, as the store reports it to the caller. Such a flush is first written to a
+/// redo file, which is then synced, and applied to the store batch by batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushStep {
     /// One more batch is in the redo file.

@@ -23,14 +23,16 @@ const TAG_BYTES: usize = 16;
 /// A message is this much longer than its content.
 pub(super) const OVERHEAD_BYTES: usize = NONCE_BYTES + TAG_BYTES;
 
-/// A key of 256 bits, ready for use.
+/// Encrypts and decrypts data at rest with XChaCha20-Poly1305, and hides names with a keyed hash. Its keys for both are
+/// derived from one key of 256 bits.
 #[derive(Clone)]
 pub struct Cipher {
     messages: Secret,
     names: Secret,
 }
 
-/// The place where a message is stored. A message cannot be decrypted in another place.
+/// The place where an encrypted message is stored, such as a row or a record of the log. It is the associated data of
+/// the encryption, so a message that was moved to another place cannot be decrypted.
 #[derive(Clone, Copy)]
 pub(in crate::store) enum Place<'a> {
     DataKey,

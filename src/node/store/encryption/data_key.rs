@@ -27,7 +27,7 @@ const OLDER_MAGIC: &[u8] = b"folkmoot-data-key 1\n";
 /// The file has 100 bytes.
 const FILE_BYTES_MAX: u64 = 256;
 
-/// The user's key does not fit the data directory. Nothing was changed.
+/// The reason why the user's encryption key, or the lack of one, does not fit the data directory. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// The directory is encrypted, and no key was given.

@@ -22,7 +22,8 @@ const OLDER_MAGIC: &[u8] = b"fkcp\x81";
 const SLOT_BYTES: usize = 32 + OVERHEAD_BYTES;
 const HEAD_BYTES: usize = MAGIC.len() + 2 * SLOT_BYTES + 8;
 
-/// The keys for checkpoints. The default has none, and leaves files unencrypted.
+/// The keys that encrypt and decrypt checkpoint files: the user's key, and the data key of the node. Either one opens a
+/// file. The default has no keys, and leaves files unencrypted.
 #[derive(Clone, Debug, Default)]
 pub struct CheckpointKeys {
     user: Option<Cipher>,
@@ -114,7 +115,8 @@ impl CheckpointKeys {
     }
 }
 
-/// The progress in reading a checkpoint.
+/// Decrypts a checkpoint file piece by piece, and says which bytes to read next. The pieces of an unencrypted file pass
+/// through unchanged.
 #[derive(Debug)]
 pub struct Decryptor {
     cipher: Option<Cipher>,

@@ -1,4 +1,6 @@
-//! How a node enforces the fences that it knows.
+//! How a node enforces fences. A fence is a quorum's decision that the writes of one replica no longer count after a
+//! certain seq. The node quarantines the later batches, allows no catch-up that would spread them, and refuses local
+//! writes if it is fenced itself.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +15,8 @@ use crate::engine::rows::journal::PortableBatch;
 use crate::engine::state::State;
 use crate::engine::{Limits, Now};
 
-/// A replica as this node sees it.
+/// The status of one replica (an incarnation of a node), as this node sees it: how many of its ops are applied here,
+/// whether it is fenced, and how many of its writes are in quarantine.
 #[derive(Clone, Debug)]
 pub struct ReplicaStatus {
     /// The replica that is described.
@@ -54,7 +57,8 @@ impl Fences {
         self.frozen.insert(slot);
     }
 
-    /// The fence beyond which a write of `more` ops would leave this node with ops of its own, if there is one.
+    /// The fence that forbids this node to write `more` further ops, if there is one. That is a fence on this replica,
+    /// or on an earlier one of this node whose ops beyond the fence are in this store.
     pub(in crate::engine) fn bars_write(&self, more: usize, state: &State) -> Option<&Fence> {
         let reach = |slot: Slot| state.clock().get(slot) + if slot == self.own.1 { more as u64 } else { 0 };
         let mut fences = self.by_slot.iter();

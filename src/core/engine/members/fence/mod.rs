@@ -1,5 +1,6 @@
-//! A quorum can fence a replica at a seq. The replica's later writes are *beyond the fence*. They are quarantined until
-//! they are released or discarded.
+//! Fencing stops the cluster from accepting the writes of one replica. A quorum fences the replica at a seq (a sequence
+//! number of its ops), and its later writes are *beyond the fence*. They are quarantined until they are released or
+//! discarded.
 //!
 //! A replica is one incarnation of a node. A fence is one decided field of `replicas/<incarnation>`, so all nodes read
 //! the same fence. [`Fence`] is the decision, [`quarantine`] holds the quarantined batches, and [`enforcement`]

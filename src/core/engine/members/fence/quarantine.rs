@@ -1,5 +1,6 @@
-//! Quarantined batches of fenced replicas, with their signatures and full ids. They are also stored on the disk,
-//! because their node may never come back to send them again.
+//! Holds back the batches that a fenced replica wrote after its fence, until somebody releases or discards them. The
+//! batches keep their signatures and full replica ids. They are also stored on the disk, because their node may never
+//! come back to send them again.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +12,9 @@ use crate::engine::rows::journal::PortableBatch;
 use crate::engine::rows::keys::batch_key;
 use crate::engine::rows::persist::{Tree, WriteBatch};
 
-/// The quarantined batches, ordered by replica and first seq. A batch that does not fit is dropped. If the replica is
-/// released later, this node pulls the dropped ops from a peer.
+/// The batches of fenced replicas that this node has received but must not apply, ordered by replica and first seq. A
+/// batch that exceeds the limits of the quarantine is dropped. If the replica is released later, this node pulls the
+/// dropped ops from a peer.
 #[derive(Debug, Default)]
 pub struct Quarantine {
     batches: BTreeMap<(Slot, u64), Vec<u8>>,

@@ -1,4 +1,5 @@
-//! The hard limits that fill up. `table` names them, and `usage` measures them for the alert `limit_near`.
+//! Warns before the node reaches a hard limit, such as its disk space or its number of watches. `table` names the
+//! limits, and `usage` measures them for the alert `limit_near`.
 
 mod table;
 mod usage;

@@ -1,8 +1,10 @@
-//! The inventory of the hard limits that fill up. The runbook of `limit_near` in `docs/cluster/alerts.md` repeats it.
+//! Lists the hard limits that a node can run into, each with what it counts, what happens at the limit, and advice for
+//! the operator. The runbook of the alert `limit_near` in `docs/cluster/alerts.md` repeats this list.
 
 macro_rules! limits {
     ($($variant:ident $name:literal: $counts:literal, $effect:literal, $advice:literal;)*) => {
-        /// A hard limit that fills up.
+        /// A resource with a hard limit, such as disk space or watches. The alert `limit_near` warns before it runs
+        /// out.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Limit {
             $(#[doc = concat!("The ", $counts, ".")] $variant,)*

@@ -1,4 +1,4 @@
-//! Measures how much of each limit is in use.
+//! Measures how much of each hard limit is in use, for the alert `limit_near` and the metric `folkmoot_limit_ratio`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -72,7 +72,8 @@ impl Usage {
 
 type Measure = Box<dyn Fn() -> Vec<Usage> + Send>;
 
-/// The latest measurements.
+/// The latest measured usage of each hard limit, for the metrics. Also holds the callback that measures the limits of
+/// the API.
 #[derive(Default)]
 pub(crate) struct Gauges {
     of_api: Mutex<Option<Measure>>,
@@ -95,7 +96,8 @@ impl fmt::Debug for Gauges {
     }
 }
 
-/// The numbers that cost too much to count in each inspection.
+/// Usage figures that cost too much to count in each check of the limits. Another inspection counts them, such as the
+/// one that reads all access tokens anyway.
 #[derive(Default)]
 pub(crate) struct Counts {
     pub tokens: usize,
