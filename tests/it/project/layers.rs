@@ -421,9 +421,9 @@ fn only_three_methods_move_the_clock_of_the_state() {
 
 /// The simulator runs only the upkeep. So whoever starts another task must say why that is enough.
 #[test]
-fn the_architecture_lists_each_task_that_is_no_part_of_the_upkeep() {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("ARCHITECTURE.md")).unwrap();
-    let section = page.split_once("\n## Upkeep\n").unwrap().1.split("\n## ").next().unwrap();
+fn the_manual_lists_each_task_that_is_no_part_of_the_upkeep() {
+    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/internals/testing.md")).unwrap();
+    let section = page.split_once("\n## Background tasks\n").unwrap().1.split("\n## ").next().unwrap();
     let first_cells = section.lines().filter_map(|row| row.strip_prefix('|')?.split('|').next());
     let listed: BTreeSet<&str> = first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
     let (sources, mut started) = (sources(), BTreeSet::new());
