@@ -111,7 +111,8 @@ pub async fn decide<H: Host>(
     decide_ahead(host, request, address, decision).await
 }
 
-/// Like [`decide`], but also works before the document exists. The decision is stored under the document's name.
+/// Like [`decide`], but in a built-in collection it also works before the document exists. The decision is stored under
+/// the document's name.
 pub async fn decide_ahead<H: Host>(
     host: &H,
     request: RequestId,
@@ -179,9 +180,10 @@ async fn ask_as_owner<H: Host>(
             known.as_ref().filter(|it| host.look(|replica| owners::are_of_predecessor(name, it, replica.state())));
         let request = old.map(|old| (host.draw(), old));
         let next = host.look(|replica| match request {
-            Some((request, old)) => owners::clearing(request, change.token, name, old, replica.state()),
+            Some((request, old)) => Some(owners::clearing(request, change.token, name, old, replica.state())),
             None => owners::tie(change.clone(), address, known.as_ref(), replica.state()),
         });
+        let next = next.ok_or_else(|| DecideError::NotFound(address.clone()))?;
         let is_clearing = old.is_some();
         let verdict = ask_fields(host, address, next).await?;
         match &verdict.outcome {

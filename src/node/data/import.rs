@@ -11,7 +11,7 @@ use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::{Address, PlanError, path};
 use folkmoot_fleet::capacity::CapacityError;
-use folkmoot_fleet::deciding::decide_ahead;
+use folkmoot_fleet::deciding::{decide_ahead, read_decided};
 use folkmoot_fleet::presence::Presence;
 use folkmoot_fleet::{Host, broken_as_write_error, cache, runs, tasks, vms, workers};
 use serde_json::{Map, Value as Json};
@@ -116,11 +116,15 @@ impl DataNode {
             }
         };
         // Decide first and write the document later. Otherwise a worker could see a completed task as pending.
-        decide().await?;
+        match decide().await {
+            // A user's document must exist before it can own decisions. The read fails early if there is no quorum.
+            Err(DecideError::NotFound(_)) => _ = read_decided(self, address).await?,
+            decided => decided?,
+        }
         let wanted = with_grown(self, address, wanted);
         write_whole(self, address, &wanted, &BTreeSet::new(), None).await?;
-        // Repeat the decision now that the document exists. This writes the decided fields into the document, even if
-        // the voters have already deleted the first decision.
+        // Decide again now that the document exists. This writes the decided fields into the document, even if the
+        // voters have already deleted the first decision.
         decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
         let mut here = self.if_intact(|| fields_here(self, address))?;
         here.retain(|field, value| wanted.contains_key(field) || schema.default_of(field) != Some(&*value));

@@ -107,6 +107,26 @@ async fn a_backup_restores_documents_and_quorum_fields_in_a_new_cluster() {
 }
 
 #[tokio::test]
+async fn an_imported_document_shares_no_quorum_field_with_an_earlier_or_later_one() {
+    let cluster = Cluster::voting(1).await;
+    let http = &cluster[0].http;
+    let schema = json!({ "fields": { "host": { "type": "quorum" }, "rack": { "type": "quorum" } } });
+    http.ask("PUT", "/v1/schemas/machines", &[], schema).await.ok();
+    http.put("machines/7", json!({})).await.ok();
+    http.ask("PATCH", "/v1/docs/machines/7?durability=quorum", &[], json!({ "host": "oak", "rack": 1 })).await.ok();
+    let read = async || http.get("/v1/docs/machines/7?consistency=quorum").await.ok()["fields"].take();
+
+    http.delete("machines/7").await.ok();
+    let backup = json!({ "collection": "machines", "id": "7", "fields": { "host": "ash" } });
+    at(&cluster[0], &["import", "-"], &backup.to_string()).await.ok();
+    assert_eq!(read().await, json!({ "host": "ash" }));
+
+    http.delete("machines/7").await.ok();
+    http.put("machines/7", json!({ "cores": 4 })).await.ok();
+    assert_eq!(read().await, json!({ "cores": 4 }));
+}
+
+#[tokio::test]
 async fn an_import_keeps_vms_running_and_completed_tasks_done() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;

@@ -69,19 +69,18 @@ pub(super) fn plan(document: &Document, fields: &Fields, has_news: bool, state: 
 
 /// Makes the change add this node's document to the owners. It then fails unless the owners are still those in
 /// `known`, or without that, those that the document has.
-pub fn tie(mut change: FieldsChange, address: &Address, known: Option<&Fields>, state: &State) -> FieldsChange {
+///
+/// Returns `None` if this node lacks the document, because fields without an owner would pass to every later one.
+/// Built-in collections have no owners.
+pub fn tie(mut change: FieldsChange, address: &Address, known: Option<&Fields>, state: &State) -> Option<FieldsChange> {
     if collections::find(address.collection()).is_some() || change.set.is_empty() && change.tests.is_empty() {
-        return change;
+        return Some(change);
     }
-    let Some(document) = state.document(address.as_str()).filter(|document| exists(document)) else {
-        // The decision is for a document that is about to be created.
-        change.set.push((OWNERS.to_owned(), None));
-        return change;
-    };
+    let document = state.document(address.as_str()).filter(|document| exists(document))?;
     let before = known.map_or_else(|| shown(document, state), |known| known.get(OWNERS));
     change.tests.insert(0, (OWNERS.to_owned(), before.map(<[u8]>::to_vec)));
     change.set.push((OWNERS.to_owned(), with_own(before, address.as_str(), state)));
-    change
+    Some(change)
 }
 
 /// The change that clears the fields of a predecessor. `token` is that of the document's lock.
@@ -132,7 +131,7 @@ mod tests {
         world.put(1, NAME, json!({}));
         let set = vec![("host".to_owned(), Some(Value::Str("ash".into()).encode()))];
         let change = FieldsChange { set, ..FieldsChange::read(RequestId(1)) };
-        let change = tie(change, &Address::parse(NAME).unwrap(), None, world.replica(0).state());
+        let change = tie(change, &Address::parse(NAME).unwrap(), None, world.replica(0).state()).unwrap();
         let mut guard = Guard::default();
         assert_eq!(change.apply(&mut guard), FieldsOutcome::Done);
         let written = |world: &TestCluster| {

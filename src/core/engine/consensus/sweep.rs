@@ -285,10 +285,15 @@ impl Consensus {
     fn is_settled(&self, register: &str, guard: &Guard, settled: &Clock, cx: &Context<'_>) -> bool {
         let Some(name) = register.strip_prefix(GUARD) else { return false };
         let is_covered = |cell: CellRef<'_>| cell.entries().all(|entry| settled.covers(entry.dot));
+        let has_ops_of_writer = self.sweep.earlier.as_ref().is_some_and(|earlier| {
+            settled.covers_all(&earlier.clock) && guard.writer.is_none_or(|node| !earlier.away.contains(&node))
+        });
         match cx.state.document(name) {
             Some(document) if document.live_bytes() > CHECKED_BYTES => false,
             Some(document) if are_of_predecessor(name, &guard.fields, cx.state) => {
-                document.cell(EXISTENCE_KEY).is_some_and(is_covered)
+                // Without the register, nothing would clear an old decision that reaches the document later.
+                has_ops_of_writer
+                    && document.cell(EXISTENCE_KEY).is_some_and(is_covered)
                     && decided_cells(document).all(|(_, cell)| is_covered(cell))
             }
             Some(document) if exists(document) => {
@@ -299,12 +304,9 @@ impl Consensus {
                 decided_cells(document).all(|(_, cell)| is_covered(cell)) && guard.fields.iter().all(is_published)
             }
             document => {
-                // A document that has not arrived yet looks like a deleted one.
-                let is_deleted = |earlier: &Earlier| {
-                    settled.covers_all(&earlier.clock) && guard.writer.is_none_or(|node| !earlier.away.contains(&node))
-                };
-                // The tombstones may be gone already. The collection floor covers all that were dropped.
-                self.sweep.earlier.as_ref().is_some_and(is_deleted)
+                // A document that has not arrived yet looks like a deleted one. The tombstones of a deleted one may be
+                // gone already, but the collection floor covers all that were dropped.
+                has_ops_of_writer
                     && settled.covers_all(cx.state.floor())
                     && document.into_iter().flat_map(Document::cells).all(is_covered)
                     && !is_kept(name, guard, cx)

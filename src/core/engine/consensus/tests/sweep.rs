@@ -4,8 +4,9 @@ use serde_json::json;
 
 use super::{acquire_briefly, settled};
 use crate::crdt::Value;
+use crate::document::Address;
 use crate::document::plan::Write;
-use crate::engine::consensus::Consensus;
+use crate::engine::consensus::{Consensus, owners};
 use crate::engine::members::eviction::departure;
 use crate::engine::paxos::acceptor::RegisterRecord;
 use crate::engine::paxos::lock::{LockChange, LockVerdict, RequestId};
@@ -199,6 +200,37 @@ fn voters_keep_decided_fields_until_every_member_has_them() {
     // This member still shows the document without a host.
     let stale = world.decide(spare, "vms/7", moves(2, None, "oak"), &[]).outcome;
     assert_eq!(stale, FieldsOutcome::Differs("host".to_owned()));
+}
+
+/// The next document needs the register to clear the old decision, which its writer may still bring.
+#[test]
+fn voters_keep_the_decisions_of_a_deleted_document_while_their_writer_is_away() {
+    const NAME: &str = "machines/7";
+    let mut world = world_of(4);
+    world.nodes.iter_mut().for_each(|node| node.replica.config.limits.away_ms = 5_000);
+    let (spare, voters) = world.spare();
+    world.put(spare, NAME, json!({ "cores": 2 }));
+    world.settle();
+    let address = Address::parse(NAME).unwrap();
+    let change = owners::tie(moves(1, None, "ash"), &address, None, world.replica(spare).state()).unwrap();
+    assert_eq!(world.decide(spare, NAME, change, &[]).outcome, FieldsOutcome::Done);
+    world.partition(&[spare], &voters);
+    world.write(voters[0], NAME, Write::Delete);
+    world.put(voters[0], NAME, json!({ "cores": 4 }));
+    let is_kept_among_others = |world: &mut TestCluster, first: usize| {
+        for n in first..first + 100 {
+            let token = world.take(voters[0], &format!("{n:04}"), acquire(1));
+            world.change(voters[0], &format!("{n:04}"), LockChange::Release { token });
+            world.live(5);
+        }
+        world.live(200);
+        assert!(world.registers() <= 4 * FEW, "{} registers", world.registers());
+        world.replica(voters[0]).ballots().acceptor().guard(NAME).is_some()
+    };
+    assert!(is_kept_among_others(&mut world, 0));
+    world.heal();
+    assert!(!is_kept_among_others(&mut world, 100));
+    assert!((0..4).all(|node| world.get(node, NAME) == json!({ "cores": 4 })));
 }
 
 #[test]
