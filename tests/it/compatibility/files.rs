@@ -88,8 +88,8 @@ async fn a_node_joins_one_that_has_skipped_a_version_while_the_gate_is_closed() 
         let cluster = Cluster::empty().await;
         let skipped = of_version(version, cluster.dir()).start().await;
         skipped.http.put("notes/new", json!({ "n": 1 })).await.ok();
-        let invitation = skipped.cli(&["invite"]).await.ok();
-        let joined = launch(cluster.dir(), "oak", "sled").joining(invitation.trim()).start().await;
+        let invitation = skipped.cli(&["invite"]).await;
+        let joined = launch(cluster.dir(), "oak", "sled").joining(invitation.ok().trim()).start().await;
         eventually("the document", async || joined.http.get("/v1/docs/notes/new").await.status, |it| *it == 200).await;
         assert_eq!(joined.http.cluster().await["gate"]["open"], false);
     }
