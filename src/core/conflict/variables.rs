@@ -36,8 +36,8 @@ struct Variable<'a> {
     members: OnceLock<BTreeMap<&'a str, LazyValue<'a>>>,
 }
 
-/// The value of a variable, or of one of its members. It is measured, and converted into CEL's own form, only when an
-/// expression first needs it.
+/// The value of a variable in a CEL expression, or of one of its members. Its size is computed, and it is converted
+/// into CEL's own form, only when an expression first needs it.
 #[derive(Debug)]
 struct LazyValue<'a> {
     source: Source<'a>,

@@ -125,8 +125,8 @@ pub enum Note {
     Folding,
 }
 
-/// The in-memory state that the upkeep tasks of one process share with each other and with requests: the latest
-/// heartbeats, and the ages of writes.
+/// The in-memory state that a node's background tasks for clean-up and failover share with each other and with
+/// requests: the latest heartbeats, and how long ago each write was made.
 #[derive(Debug, Default)]
 pub struct Tables {
     /// The last heartbeats of workers and agents.

@@ -111,8 +111,8 @@ pub(super) fn verify(case: &Case<'_, '_>) -> Result<(), MergeError> {
     Ok(())
 }
 
-/// The overruled changes, indexed by the text of their path. Lookups must be fast, because the check may need one for
-/// each value of each side.
+/// The changes that a three-way merge reports as overruled, indexed by their path in the value. Verifying the merge may
+/// need a lookup for each value of each merged version, so lookups must be fast.
 struct Losses<'m>(BTreeMap<String, Vec<&'m Loss<'m>>>);
 
 impl<'m> Losses<'m> {

@@ -2,9 +2,9 @@
 //! out whether the peer's feature [gate] is open, that is, whether the peer's cluster allows the format that this
 //! version writes.
 //!
-//! This version always writes at [`ASSUMED_LEVEL`]. A cluster whose gate is still closed for that level may have members
-//! of version 0.3, which would misread these writes. So a node that knows no record of the level looks for one at the
-//! peer first.
+//! This version always writes at [`ASSUMED_LEVEL`]. A cluster whose gate is still closed for that level may have
+//! members of version 0.3, which would misread these writes. So a node that knows no record of the level looks for one
+//! at the peer first.
 //!
 //! Neither the offer of protocol versions nor any message of version 0.4 tells the state of the gate. So this node asks
 //! for a catch-up, skips to the member documents, and keeps nothing. Meanwhile it leaves its own end of the link

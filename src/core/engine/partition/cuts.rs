@@ -118,7 +118,7 @@ pub(super) struct Search {
     pub walk: Walk,
 }
 
-/// A sorted set of document names.
+/// The names of the documents that one side has changed during a partition.
 pub(super) type Names = BTreeSet<Arc<str>>;
 
 /// The documents that were changed during a partition.

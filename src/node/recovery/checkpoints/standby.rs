@@ -12,8 +12,8 @@ const SUCCESSORS: usize = 2;
 /// Before a member takes over, it waits this many checks for each member that is ahead of it in the order.
 const CHECKS_PER_RANK: usize = 2;
 
-/// Decides whether this node uploads the changes between checkpoints itself, or leaves that to another member that
-/// keeps up.
+/// Decides whether this node uploads recent changes to the place where the checkpoints are kept. It need not, as long
+/// as the uploads of another member are up to date.
 #[derive(Debug, Default)]
 pub(super) struct Standby {
     /// The member that ships instead of this one.
