@@ -26,8 +26,8 @@ use crate::engine::message::{AskedClock, Compared, Goal, Message, PROTOCOL_OF_0_
 use crate::engine::{Config, Event, Output};
 
 /// Why this node refuses a peer, and what helps.
-pub const CLOSED: &str = "it runs version 0.4, and its gate is still closed: upgrade all members of version 0.3, or \
-                          run `folkmoot members open-gate --yes` on that host";
+pub const CLOSED: &str = "it runs version 0.4, and its gate is still closed: upgrade all members of version 0.3, and \
+                          then run `folkmoot members open-gate --yes` on that host";
 /// The reason for closing the link after an inquiry.
 pub const ENDED: &str = "the gate of version 0.4 is open, so the nodes link again";
 /// The time between two questions, in ms.
