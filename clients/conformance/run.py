@@ -5,7 +5,6 @@
 
 import argparse
 import asyncio
-import os
 import random
 import shlex
 import sys
@@ -33,7 +32,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1, help="chooses the faults")
     parser.add_argument("--clients", default="python,blocking,typescript", help="the clients to check, besides Rust")
     parser.add_argument("--rust", metavar="COMMAND", help="the command of the Rust adapter")
-    parser.add_argument("--timed", action="store_true", help="also check times, which needs an idle machine")
+    parser.add_argument("--timed", action="store_true", help="check only times, which needs an idle machine")
     return parser.parse_args()
 
 
@@ -45,8 +44,7 @@ async def adapters(args: argparse.Namespace, directory: Path) -> dict[str, tools
 
 
 async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitStack) -> None:
-    # The unit tests of the Python client read this variable.
-    os.environ["FOLKMOOT_PROGRAM"] = program = str(Path(args.program).resolve())
+    program = str(Path(args.program).resolve())
     cluster = Cluster(program, directory)
     for node in cluster.nodes:
         cleanup.push_async_callback(node.stop)
@@ -57,10 +55,14 @@ async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitSta
         await client.start(*found[client.name])
         cleanup.push_async_callback(client.stop)
 
+    if args.timed:
+        await asyncio.gather(*(events.long_outage(cluster, client, is_timed=True) for client in clients))
+        return
+
     async def play(client: Driver) -> None:
         for scene in scenes.OF_ONE_CLIENT + together.OF_ONE_CLIENT + events.OF_ONE_CLIENT:
             await scene(cluster, client)
-        await events.long_outage(cluster, client, args.timed)
+        await events.long_outage(cluster, client, is_timed=False)
 
     await asyncio.gather(manual.check(cluster, found), *map(play, clients))
     await scenes.conflicts(cluster, [client for client in clients if client.name != "rust"])

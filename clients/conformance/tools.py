@@ -1,6 +1,5 @@
 """Prepares the adapters. Each function returns the command of an adapter, and its environment variables."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,12 +10,8 @@ Adapter = tuple[list[str], dict[str, str]]
 
 
 def python(scratch: Path) -> Adapter:
-    """Also runs the unit tests of the package. A separate test runs the files that mention `langgraph`."""
-    paths = str(HERE.parent / "python")
-    tests = sorted(test for test in HERE.parent.glob("python/tests/test_*.py") if b"langgraph" not in test.read_bytes())
-    pytest = [sys.executable, "-B", "-m", "pytest", "--quiet", "-p", "no:cacheprovider", *map(str, tests)]
-    subprocess.run(pytest, env=os.environ | {"PYTHONPATH": paths}, stdout=sys.stderr, check=True)
-    return [sys.executable, str(HERE / "adapter.py")], {"PYTHONPATH": paths}
+    """The asynchronous form of the Python client."""
+    return [sys.executable, str(HERE / "adapter.py")], {"PYTHONPATH": str(HERE.parent / "python")}
 
 
 def blocking(scratch: Path) -> Adapter:

@@ -32,14 +32,7 @@ async fn all_clients_lose_and_repeat_nothing_while_connections_and_nodes_fail() 
     run_script(&[]);
 }
 
-#[tokio::test]
-#[ignore = "deep timed: it measures the clients, and needs Python, Node and the packages of .ci/install"]
-async fn each_client_goes_on_within_ten_seconds_of_a_long_outage() {
-    let _room = Cluster::start_alone(0).await;
-    run_script(&["--timed"]);
-}
-
-fn run_script(flags: &[&str]) {
+pub(super) fn run_script(flags: &[&str]) {
     let adapter =
         format!("'{}' --ignored --exact clients::conformance::adapter", std::env::current_exe().unwrap().display());
     let mut script = Command::new("python3");

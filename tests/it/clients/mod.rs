@@ -1,8 +1,10 @@
 //! The clients in Rust, Python and TypeScript.
 
 pub mod conformance;
+pub mod proxy;
 pub mod python;
 pub mod repeats;
 pub mod shared;
+pub mod timed;
 pub mod two_agents;
 pub mod waits;

@@ -1,15 +1,24 @@
-//! The Python package. The conformance script runs its other tests.
+//! The tests of the Python package.
 
 use std::process::Command;
 
 use crate::harness::{Cluster, program};
 
+const FOR_LANGGRAPH: [&str; 4] = ["any_store", "folkmoot_store", "saver", "manual"];
+/// These need nginx, so they are [deep tests](super::proxy).
+pub(super) const BEHIND_NGINX: &str = "proxy";
+
+#[tokio::test]
+#[ignore = "needs Python and the packages of .ci/install"]
+async fn the_client_passes_its_unit_tests() {
+    let others = FOR_LANGGRAPH.into_iter().chain([BEHIND_NGINX]);
+    passes(pytest().arg("clients/python/tests").args(others.map(|name| format!("--ignore={}", file(name))))).await;
+}
+
 #[tokio::test]
 #[ignore = "needs Python and the packages of .ci/install"]
 async fn the_store_and_the_checkpointer_for_langgraph_pass_their_tests() {
-    let files =
-        ["any_store", "folkmoot_store", "saver", "manual"].map(|it| format!("clients/python/tests/test_{it}.py"));
-    passes(Command::new("python3").args(["-m", "pytest", "--quiet", "-p", "no:cacheprovider"]).args(files)).await;
+    passes(pytest().args(FOR_LANGGRAPH.map(file))).await;
 }
 
 #[tokio::test]
@@ -18,7 +27,18 @@ async fn the_wheel_alone_runs_its_readme_three_agents_and_its_fixture() {
     passes(Command::new("bash").arg("packaging/checks/wheel").arg(program().get_program())).await;
 }
 
-async fn passes(command: &mut Command) {
+pub(super) fn file(name: &str) -> String {
+    format!("clients/python/tests/test_{name}.py")
+}
+
+pub(super) fn pytest() -> Command {
+    let mut command = Command::new("python3");
+    command.args(["-B", "-m", "pytest", "--quiet", "-p", "no:cacheprovider"]);
+    command.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/clients/python"));
+    command
+}
+
+pub(super) async fn passes(command: &mut Command) {
     let _room = Cluster::busy().await;
     command.current_dir(env!("CARGO_MANIFEST_DIR")).env("FOLKMOOT_PROGRAM", program().get_program());
     let output = command.output().expect("this test needs `python3` and `bash`");

@@ -2,6 +2,7 @@
 //! `.ci/skips.txt` lists it.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::Path;
 
 use crate::harness::files::project_texts;
@@ -74,6 +75,16 @@ fn the_deep_tests_include_each_program_that_has_ignored_tests() {
     assert!(programs.contains("scenarios"), "found only {programs:?}");
     for program in programs {
         assert!(deep.contains(&format!("--test {program}")), "add `--test {program}` to an area of .ci/deep");
+    }
+}
+
+#[test]
+fn ci_runs_no_test_that_measures_time() {
+    let list = include_str!("../../../.ci/steps").split_once("TESTS_WITH_TOOLS=(").unwrap().1;
+    for module in list.split_once(')').unwrap().0.split_whitespace() {
+        let file = format!("tests/it/{}.rs", module.trim_end_matches("::").replace("::", "/"));
+        let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(&file)).unwrap();
+        assert!(!text.contains("deep timed"), "CI runs the ignored tests of {file}: move the timed one elsewhere");
     }
 }
 

@@ -16,13 +16,6 @@ async fn an_operator_sees_a_partition_resolves_a_conflict_and_restores_a_documen
 }
 
 #[tokio::test]
-#[ignore = "deep timed: it measures a page, and needs Chromium, Node and the packages of .ci/install"]
-async fn the_map_shows_a_partition_within_two_seconds() {
-    let _room = Cluster::start_alone(0).await;
-    run_with("operator.js", &["--timed"]);
-}
-
-#[tokio::test]
 #[ignore = "needs Chromium, Node and the packages of .ci/install"]
 async fn a_reader_sees_every_page_and_no_button_that_writes() {
     let _room = Cluster::start_alone(0).await;
@@ -109,7 +102,7 @@ fn run(script: &str) {
     run_with(script, &[]);
 }
 
-fn run_with(script: &str, flags: &[&str]) {
+pub(super) fn run_with(script: &str, flags: &[&str]) {
     let mut node = Command::new("node");
     let output = node.current_dir(SCRIPTS).args([script, env!("CARGO_BIN_EXE_folkmoot")]).args(flags).output();
     let output = output.expect("this test needs `node`");

@@ -6,5 +6,6 @@ pub mod hostile;
 pub mod mcp;
 pub mod readers;
 pub mod socket;
+pub mod timed;
 pub mod tls;
 pub mod tokens;
