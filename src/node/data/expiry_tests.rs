@@ -230,8 +230,15 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     for node in [&oak, &elm] {
         assert_eq!(names.map(|name| fields(node, name)), wanted);
     }
-    clean_up(&elm).await;
-    assert_eq!((has_marks(&elm), names.map(|name| fields(&elm, name))), (false, wanted));
+    // The clean-up waits until the other member has reported that it has all writes.
+    let cleaned = async {
+        while has_marks(&elm) {
+            clean_up(&elm).await;
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(60), cleaned).await.expect("the marks are freed");
+    assert_eq!(names.map(|name| fields(&elm, name)), wanted);
     oak.shutdown().await;
     elm.shutdown().await;
 }
