@@ -75,6 +75,20 @@ async fn clean_up(node: &Node) {
     run_rounds(node, &mut Cleanup::default(), 0).await;
 }
 
+/// Runs rounds until they have freed what `is_freed` looks for. No fixed number of rounds would do, because each one
+/// frees only what the other members have reported by then.
+async fn run_rounds_until(node: &Node, cleanup: &mut Cleanup, later_ms: u64, is_freed: impl Fn() -> bool) {
+    let began = std::time::Instant::now();
+    loop {
+        run_rounds(node, cleanup, later_ms).await;
+        if is_freed() {
+            return;
+        }
+        assert!(began.elapsed() < 3 * LIMIT, "the clean-up does not free it");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 async fn run_rounds(node: &Node, cleanup: &mut Cleanup, later_ms: u64) {
     let is_settled = |replica: &Replica| {
         let (membership, state) = (replica.membership(), replica.state());
@@ -212,9 +226,9 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     run_rounds(&oak, &mut cleanup, 0).await;
     put(&oak, "c/newer", whole.clone()).await;
     expire(&oak, &["c/newer"]);
-    run_rounds(&oak, &mut cleanup, 0).await;
     let values = |name| oak.data().inner.replica.read().state().document(name).map_or(0, |it| it.live_cells().count());
-    assert!(values("c/newer") == 0 && values("c/edited") > 0);
+    run_rounds_until(&oak, &mut cleanup, 0, || values("c/newer") == 0).await;
+    assert!(values("c/edited") > 0);
     for name in ["c/renewed", "c/deleted"] {
         write(&elm, name, WriteBody::MergePatch(json!({ "beat": 1 }))).await;
     }
@@ -230,14 +244,7 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     for node in [&oak, &elm] {
         assert_eq!(names.map(|name| fields(node, name)), wanted);
     }
-    // The clean-up waits until the other member has reported that it has all writes.
-    let cleaned = async {
-        while has_marks(&elm) {
-            clean_up(&elm).await;
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(60), cleaned).await.expect("the marks are freed");
+    run_rounds_until(&elm, &mut Cleanup::default(), 0, || !has_marks(&elm)).await;
     assert_eq!(names.map(|name| fields(&elm, name)), wanted);
     oak.shutdown().await;
     elm.shutdown().await;
@@ -319,10 +326,9 @@ async fn a_lost_edit_is_freed_after_seven_days_and_watches_report_one_deletion()
     let (before, mut cleanup) = (versions().await, Cleanup::default());
     run_rounds(&oak, &mut cleanup, 167 * HOUR_MS).await;
     assert_eq!(oak.data().inner.replica.read().conflicts().of("c/a").len(), 1);
-    run_rounds(&oak, &mut cleanup, 171 * HOUR_MS).await;
+    let is_freed = |replica: &Replica| replica.state().document("c/a").is_none_or(|it| it.live_cells().count() == 0);
+    run_rounds_until(&oak, &mut cleanup, 171 * HOUR_MS, || is_freed(&oak.data().inner.replica.read())).await;
     for node in [&oak, &elm] {
-        let is_freed =
-            |replica: &Replica| replica.state().document("c/a").is_none_or(|it| it.live_cells().count() == 0);
         wait(node, |replica| is_freed(replica) && replica.conflicts().of("c/a").is_empty()).await;
     }
 
@@ -401,17 +407,15 @@ async fn the_copies_of_removed_shares_wait_for_an_absent_member_and_are_freed_si
     let versions = async || oak.history().versions(&address("c/b"), None, 10).await.unwrap().items.len();
     let (tag, before, changes) = (etag(), versions().await, oak.watch("c/b", None).unwrap());
     let mut cleanup = Cleanup::default();
-    for hours in [0, 2, 1_000] {
+    for hours in [0, 2] {
         run_rounds(&oak, &mut cleanup, hours * HOUR_MS).await;
     }
-    assert_eq!(["c/b", "c/own"].map(has_copies), [true, false], "the absent member may still add to its share");
+    run_rounds_until(&oak, &mut cleanup, 1_000 * HOUR_MS, || !has_copies("c/own")).await;
+    assert!(has_copies("c/b"), "the absent member may still add to its share");
     oak.chaos().set_blocked([]);
     wait(&oak, |replica| replica.membership().unreachable().is_empty()).await;
-    let mut cleanup = Cleanup::default();
-    for _ in 0..2 {
-        run_rounds(&oak, &mut cleanup, 0).await;
-    }
-    assert_eq!((has_copies("c/b"), etag(), versions().await), (false, tag, before));
+    run_rounds_until(&oak, &mut Cleanup::default(), 0, || !has_copies("c/b")).await;
+    assert_eq!((etag(), versions().await), (tag, before));
     put(&oak, "c/b-last", json!({})).await;
     assert_eq!(changes.map(|change| change.address).take(1).collect::<Vec<_>>().await, [address("c/b-last")]);
     for node in [oak, elm] {
