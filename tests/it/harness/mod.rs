@@ -15,4 +15,4 @@ pub use command::{Ended, Reaped, program, program_at, program_in, program_path, 
 pub use events::Events;
 pub use http::{Http, Reply, TIMEOUT as HTTP_TIMEOUT};
 pub use node::{Launch, Node, free_port};
-pub use wait::{LIMIT, eventually, stays, until};
+pub use wait::{LIMIT, SCRIPT_TIMEOUT, eventually, stays, until};

@@ -11,6 +11,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The time limit for conditions whose time is not measured. It only guards against a hang. Keep it below 30 s: a long
 /// poll ends by itself after that time, and many tests prove that a waiter is woken by not waiting so long.
 pub const LIMIT: Duration = Duration::from_secs(20);
+/// The argument of `timeout` that ends a script of the manual if it hangs. This is no check of speed: on a busy host, a
+/// simulation takes minutes.
+pub const SCRIPT_TIMEOUT: &str = "15m";
 
 /// Calls `ask` until it returns `Ok`. After `limit`, the test fails with the last reason.
 pub async fn until<T>(what: &str, limit: Duration, mut ask: impl AsyncFnMut() -> Result<T, String>) -> T {

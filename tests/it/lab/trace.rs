@@ -15,6 +15,6 @@ async fn a_trace_replays_in_the_simulator_while_everything_goes_wrong() {
     let (workers, tasks) = files(dir.path());
     let (workers, tasks) = (workers.display().to_string(), tasks.display().to_string());
     let words = [&words[..], &["--workers", &workers, "--tasks", &tasks]].concat();
-    let ended = run(&words, Duration::from_secs(300)).await;
+    let ended = run(&words, Duration::from_secs(900)).await;
     eprintln!("{}", ended.ok());
 }

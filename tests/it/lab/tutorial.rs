@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{Cluster, program};
+use crate::harness::{Cluster, SCRIPT_TIMEOUT, program};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const PAGE: &str = include_str!("../../../docs/testing/tutorial.md");
@@ -66,7 +66,7 @@ async fn three_tools_find_the_bug_of_the_tutorial_and_pass_its_fix_without_root(
 fn shell(dir: &Path, line: &str) -> (Option<i32>, String) {
     let user = if rustix::process::geteuid().is_root() { AS_NOBODY } else { "" };
     let mut shell = Command::new("timeout");
-    shell.arg("180").args(user.split_whitespace()).args(["bash", "-c", line]).current_dir(dir).env_clear();
+    shell.arg(SCRIPT_TIMEOUT).args(user.split_whitespace()).args(["bash", "-c", line]).current_dir(dir).env_clear();
     shell.env("PATH", format!("{}/bin:{}", dir.display(), std::env::var("PATH").unwrap()));
     shell.env("HOME", dir).env("TMPDIR", dir).env("PYTHONDONTWRITEBYTECODE", "1");
     // An installed package needs neither of these.

@@ -22,7 +22,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::harness::files::below;
-use crate::harness::{Cluster, free_port, process};
+use crate::harness::{Cluster, SCRIPT_TIMEOUT, free_port, process};
 
 /// The commands of a page mostly wait, so several pages run at once.
 const PAGES_AT_ONCE: usize = 3;
@@ -136,7 +136,8 @@ impl Page {
         let program = Path::new(env!("CARGO_BIN_EXE_folkmoot")).parent().unwrap();
         let path = format!("{}:{}", program.display(), std::env::var("PATH").unwrap_or_default());
         let mut shell = Command::new("timeout");
-        shell.args(["120", "bash", "-c", "source ./prelude.sh; source ./block.sh; true"]).current_dir(self.dir.path());
+        shell.args([SCRIPT_TIMEOUT, "bash", "-c", "source ./prelude.sh; source ./block.sh; true"]);
+        shell.current_dir(self.dir.path());
         for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("FOLKMOOT_")) {
             shell.env_remove(variable);
         }
