@@ -28,7 +28,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let [hall, field] = cluster.nodes() else { unreachable!() };
 
     let (ada, bob) = tokio::join!(lead(hall), work(field));
-    let (written_here, written_there) = (ada?, bob?);
+    let written_here = ada?;
+    let written_there = bob?;
     hall.wait_for(&written_there, PATIENCE).await?;
     field.wait_for(&written_here, PATIENCE).await?;
 
@@ -36,7 +37,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let page = node.messages().read_task(TASK, &Position::default(), 100);
         page.map(|page| page.messages().cloned().collect::<Vec<_>>())
     };
-    let (here, there) = (read(hall)?, read(field)?);
+    let here = read(hall)?;
+    let there = read(field)?;
     for Message { outgoing, .. } in &here {
         println!("{} -> {}: {}", outgoing.from, outgoing.to, outgoing.body);
     }

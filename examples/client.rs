@@ -11,7 +11,8 @@ use serde_json::{Map, json};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::new(&std::env::args().nth(1).unwrap_or_else(|| API_DEFAULT.to_owned()))?;
-    let (documents, options) = (client.documents(), WriteOptions::default());
+    let documents = client.documents();
+    let options = WriteOptions::default();
     let address = "vms/example".parse()?;
 
     let fields = Map::from_iter([("status".to_owned(), json!("idle")), ("restarts".to_owned(), json!(0))]);

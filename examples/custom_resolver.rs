@@ -42,7 +42,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     // With `keeps_base`, each write also stores the value that it replaces.
     declare(front).await?;
-    let (here, there) = (front.collection::<Shelf>("shelves")?, back.collection::<Shelf>("shelves")?);
+    let here = front.collection::<Shelf>("shelves")?;
+    let there = back.collection::<Shelf>("shelves")?;
     here.put("apples", &Shelf { left: 10 }).await?;
     cluster.settle().await?;
 

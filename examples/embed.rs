@@ -41,7 +41,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let field = Node::builder().name("field").listen("/ip4/127.0.0.1/tcp/0").join(&address).start().await?;
 
     // Each write returns a token. With it, another node can wait until it has the write.
-    let (board, remote_board) = (hall.collection::<Chore>("chores")?, field.collection::<Chore>("chores")?);
+    let board = hall.collection::<Chore>("chores")?;
+    let remote_board = field.collection::<Chore>("chores")?;
     let mut written = SessionToken::default();
     for n in 0..CHORES {
         let chore =
@@ -55,7 +56,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let changes = remote_board.watch()?;
     let (first, second) = AGENTS.split_at(AGENTS.len() / 2);
     let (here, there, ()) = tokio::join!(work(&board, first), work(&remote_board, second), until_all_are_done(changes));
-    let (here, there) = (here?, there?);
+    let here = here?;
+    let there = there?;
     hall.wait_for(&there, PATIENCE).await?;
     field.wait_for(&here, PATIENCE).await?;
 

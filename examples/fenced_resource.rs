@@ -28,7 +28,9 @@ impl Disk {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = Node::builder().start().await?;
-    let (lock, lease, mut disk) = (node.lock("disk"), Duration::from_millis(300), Disk::default());
+    let lock = node.lock("disk");
+    let lease = Duration::from_millis(300);
+    let mut disk = Disk::default();
 
     let ada = lock.acquire("ada", lease, Duration::ZERO).await?;
     disk.write(&ada, "first")?;

@@ -32,7 +32,8 @@ impl Outbox {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = Node::builder().start().await?;
-    let (queue, tasks) = (node.queue("mail"), node.tasks());
+    let queue = node.queue("mail");
+    let tasks = node.tasks();
     let lease = Duration::from_millis(400);
     for to in ["ada", "bob", "cleo"] {
         let spec = TaskSpec { payload: json!({ "to": to }), backoff_ms: 10, ..TaskSpec::default() };
@@ -60,7 +61,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 async fn work(queue: &Queue, tasks: &Tasks, outbox: &mut Outbox) -> Result<usize, Box<dyn std::error::Error>> {
     let mut done = 0;
     while let Some(claim) = queue.claim("oak", Duration::from_secs(30), Duration::from_secs(30)).await? {
-        let (id, token) = (claim.task.id.clone(), claim.grant.token);
+        let id = claim.task.id.clone();
+        let token = claim.grant.token;
         // `keep` renews the lease during long work, and reports when the work has to stop.
         let kept = tasks.keep(&claim);
         let ended = match claim.task.attempt {

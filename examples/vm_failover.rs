@@ -28,7 +28,9 @@ impl Disk {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = Node::builder().start().await?;
-    let (vms, lease, mut disk) = (node.vms(), Duration::from_millis(400), Disk::default());
+    let vms = node.vms();
+    let lease = Duration::from_millis(400);
+    let mut disk = Disk::default();
     vms.create("web", &VmSpec { cpus: 2, memory_mb: 1024, ..VmSpec::default() }).await?;
 
     let ash = vms.run("web", "ash", lease, Duration::ZERO).await?;

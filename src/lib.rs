@@ -506,7 +506,8 @@ pub mod workers {
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = folkmoot::Node::builder().start().await?;
-/// let (capacity, memory) = (node.capacity(), |mb| [("memory_mb", mb)].into_iter().collect());
+/// let capacity = node.capacity();
+/// let memory = |mb| [("memory_mb", mb)].into_iter().collect();
 /// capacity.set_limits("ash", &memory(4096)).await?;
 /// capacity.place("ash", "jobs/1", &memory(3072)).await?;
 /// assert!(capacity.place("ash", "jobs/2", &memory(3072)).await.is_err());
@@ -570,7 +571,8 @@ pub mod agents {
 ///
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = folkmoot::Node::builder().start().await?;
-/// let (messages, inbox) = (node.messages(), Inbox::of("bob"));
+/// let messages = node.messages();
+/// let inbox = Inbox::of("bob");
 /// let hello = OutgoingMessage { from: "ada".into(), to: "bob".into(), body: "hello".into(), ..Default::default() };
 /// messages.send(&hello, Durability::Local).await?;
 /// let page = messages.read(&inbox, &Position::default(), 10).await?;
@@ -617,7 +619,9 @@ pub mod knowledge {
 ///
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = folkmoot::Node::builder().start().await?;
-/// let (cache, key, options) = (node.cache(), Key::new("search", "rust crdt")?, EntryOptions::default());
+/// let cache = node.cache();
+/// let key = Key::new("search", "rust crdt")?;
+/// let options = EntryOptions::default();
 /// let search = async |hits: u32| std::io::Result::Ok(hits);
 /// assert_eq!(cache.get_or_compute(&key, &options, || search(7)).await?, 7);
 /// assert_eq!(cache.get_or_compute(&key, &options, || search(8)).await?, 7);

@@ -33,7 +33,8 @@ impl Measurement {
     }
 
     pub fn times(name: impl Into<String>, times: &[Duration]) -> Self {
-        let (p50, p99) = (percentile_ms(times, 50), percentile_ms(times, 99));
+        let p50 = percentile_ms(times, 50);
+        let p99 = percentile_ms(times, 99);
         Self { p99: Some(p99), samples: times.len() as u64, ..Self::once(name, p50, "ms p50") }
     }
 

@@ -108,11 +108,13 @@ impl Lines<'_> {
 
     /// Draws the legend under the title, where it hides no line. Returns the height of its last row.
     fn legend(&self, canvas: &Canvas) -> Result<i32, DrawingAreaErrorKind<std::io::Error>> {
-        let (mut x, mut y) = (12, 42);
+        let mut x = 12;
+        let mut y = 42;
         for ((name, _), color) in self.series.iter().zip(COLORS.iter().cycle()) {
             let width = text_width(name) + 32;
             if x > 12 && x + width > WIDTH {
-                (x, y) = (12, y + 18);
+                x = 12;
+                y = y + 18;
             }
             canvas.draw(&Rectangle::new([(x, y - 2), (x + 14, y + 2)], color.filled()))?;
             text(canvas, name, (x + 19, y), 15, HPos::Left)?;

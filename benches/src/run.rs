@@ -41,7 +41,8 @@ pub struct Run {
 impl Run {
     pub fn new(args: &RunArgs, output: Output) -> Result<Self, Error> {
         let data = Scratch::new(args.dir.clone())?;
-        let (profile, failures) = (profile(output), RefCell::default());
+        let profile = profile(output);
+        let failures = RefCell::default();
         Ok(Self { tiny: args.tiny, output, profile, start: Instant::now(), data, failures })
     }
 

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 
 /// The fields of every document of a collection, by id.
 pub async fn read(client: &Client, collection: &str) -> Result<BTreeMap<String, Value>, folkmoot_client::Error> {
-    let (mut pages, mut documents) = (Pages::new(collection, None), BTreeMap::new());
+    let mut pages = Pages::new(collection, None);
+    let mut documents = BTreeMap::new();
     while let Some(page) = pages.next(client, u64::MAX).await? {
         documents.extend(page.into_iter().map(|document| (document.id, Value::Object(document.fields))));
     }

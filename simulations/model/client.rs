@@ -206,7 +206,8 @@ impl Client {
         };
         key = key.filter(|_| name != OTHER);
         let at = |value: Option<&Json>| value.and_then(|it| key.map_or(Some(it), |key| it.get(key))).cloned();
-        let (old, path) = (at(fields.get(name)), key.map_or(format!("/{name}"), |key| format!("/{name}/{key}")));
+        let old = at(fields.get(name));
+        let path = key.map_or(format!("/{name}"), |key| format!("/{name}/{key}"));
         let forms = match change {
             Change::Same => whole(at(before.as_ref())?, &path),
             _ => self.forms(change, usage, old.as_ref(), &path)?,
@@ -277,7 +278,8 @@ impl Client {
     }
 
     fn edit_text(&mut self, change: Change, text: &str, path: &str) -> Option<Forms> {
-        let (len, letter) = (text.chars().count(), self.letter());
+        let len = text.chars().count();
+        let letter = self.letter();
         let (at, delete, insert) = match change {
             Change::Edit(0) => (0, 0, letter),
             Change::Edit(1) => (len / 2, 0, letter + &self.letter()),
@@ -367,7 +369,8 @@ fn edit_object(change: Change, kind: Kind, path: &str, letter: &str) -> Vec<Patc
 }
 
 fn whole(value: Json, path: &str) -> Forms {
-    let (verb, step) = (Verb::Set(value.clone()), PatchStep::Add(path.to_owned(), value.clone()));
+    let verb = Verb::Set(value.clone());
+    let step = PatchStep::Add(path.to_owned(), value.clone());
     Forms { whole: Some(value), verb: Some(verb), steps: Some(vec![step]) }
 }
 

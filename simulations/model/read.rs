@@ -32,7 +32,8 @@ impl<'a> Reader<'a> {
 
     /// The allowed results, before the default takes the place of a missing value.
     pub fn field(self) -> Vec<Outcome<'a>> {
-        let (live, creations) = (self.live(), self.history.creations(self.seen));
+        let live = self.live();
+        let creations = self.history.creations(self.seen);
         // "If the deletion has seen only some of the creations, edits of a field that build on each other can share
         // their fate."
         let mut lost = self.all().filter(|fact| fact.is_live(self.seen) && fact.is_lost(creations));

@@ -49,7 +49,8 @@ impl History {
         let number = self.next();
         require(number < WRITES_MAX, Unspecified)?;
         self.origins.push(origin);
-        let (seen, exists) = (origin.seen.with(number), shown.is_some());
+        let seen = origin.seen.with(number);
+        let exists = shown.is_some();
         let contested = shown.iter().flat_map(|shown| shown.siblings.keys()).map(|(field, _)| field.clone()).collect();
         let shown = shown.map(|shown| shown.fields.clone()).unwrap_or_default();
         let creations = if exists { self.creations(seen) } else { Writes::default().with(number) };
@@ -130,7 +131,8 @@ impl<'a> Writer<'a> {
     fn merge(&mut self, field: &Field, patch: &Json) -> Done {
         // The manual does not say whether a patch that removes only missing keys is a write of the field.
         let only_removes = patch.as_object().is_some_and(|keys| keys.values().all(Json::is_null));
-        let (reader, shown) = (self.reader(field), self.shown(field, None));
+        let reader = self.reader(field);
+        let shown = self.shown(field, None);
         let has_lost_edits = reader.all().any(|fact| fact.is_live(self.seen) && fact.is_lost(self.creations));
         require(!(has_lost_edits && only_removes && shown == Some(&merged(shown, patch))), Unspecified)?;
         self.end_lost_edits(field);
@@ -153,7 +155,8 @@ impl<'a> Writer<'a> {
 
     fn patch(&mut self, step: &PatchStep) -> Done {
         let mut names = step.path().split('/').skip(1);
-        let (name, key) = (names.next().ok_or(Unspecified)?, names.next());
+        let name = names.next().ok_or(Unspecified)?;
+        let key = names.next();
         let field = self.field(name)?;
         self.end_lost_edits(field);
         let old = self.shown(field, None).cloned();
@@ -195,7 +198,8 @@ impl<'a> Writer<'a> {
 
     fn operate(&mut self, field: &Field, key: Option<&str>, verb: &Verb) -> Done {
         self.end_lost_edits(field);
-        let (kind, shown) = (kind_at(field, key), self.shown(field, key).cloned());
+        let kind = kind_at(field, key);
+        let shown = self.shown(field, key).cloned();
         let takes = |kinds: &[Kind], is_right: fn(&Json) -> bool| {
             require((kind == Kind::Undeclared || kinds.contains(&kind)) && shown.as_ref().is_none_or(is_right), Refused)
         };
@@ -256,7 +260,8 @@ impl<'a> Writer<'a> {
 
     /// Writes the whole value of a field or a key.
     fn assign(&mut self, field: &Field, key: Option<&str>, value: &Json, naming: Naming<'_>) -> Done {
-        let (kind, shown) = (kind_at(field, key), self.shown(field, key).cloned());
+        let kind = kind_at(field, key);
+        let shown = self.shown(field, key).cloned();
         let is_shown = shown.as_ref() == Some(value);
         if naming == Naming::Differences && is_shown {
             return Ok(());
@@ -267,7 +272,8 @@ impl<'a> Writer<'a> {
         let is_default = field.default.is_some() && self.is_missing(field);
         let limit = shown.as_ref().filter(|shown| kind.accepts(shown) && !is_default);
         let loses = |order| limit.is_some_and(|limit| compare(value, limit) == order);
-        let (is_less, is_more) = (loses(std::cmp::Ordering::Less), loses(std::cmp::Ordering::Greater));
+        let is_less = loses(std::cmp::Ordering::Less);
+        let is_more = loses(std::cmp::Ordering::Greater);
         match kind {
             Kind::Text | Kind::Json => return self.edit_tree(field, value, naming),
             Kind::Map | Kind::Undeclared if key.is_none() && value.is_object() => {
@@ -284,7 +290,8 @@ impl<'a> Writer<'a> {
                 }
             }
             Kind::Orset | Kind::Gset if naming == Naming::Differences && shown.as_ref().is_some_and(Json::is_array) => {
-                let (old, new) = (items(shown.as_ref()), items(Some(value)));
+                let old = items(shown.as_ref());
+                let new = items(Some(value));
                 // The manual does not say whether another order of the same elements is a difference.
                 require(old.len() != new.len() || new.iter().any(|it| !old.contains(it)), Unspecified)?;
                 old.iter().filter(|it| !new.contains(it)).for_each(|it| self.edit_set(field, it, false));
@@ -319,7 +326,8 @@ impl<'a> Writer<'a> {
     }
 
     fn write_value(&mut self, field: &Field, key: Option<&str>, value: &Json) {
-        let (kind, in_key) = (kind_at(field, key), key.is_some());
+        let kind = kind_at(field, key);
+        let in_key = key.is_some();
         let live = Vec::from_iter(self.reader(field).live().into_iter().filter(|fact| is_at(fact, field, key)));
         let versions = live.iter().filter(|fact| fact.key.is_some() == in_key && fact.value().is_some());
         let parents = Vec::from_iter(versions.map(|fact| fact.id));
@@ -486,8 +494,12 @@ impl<'a> Writer<'a> {
     }
 
     fn state(&mut self, field: &'static str, key: Option<&str>, what: What) {
-        let (id, write, origin, key) = (self.history.facts.len(), self.number, self.origin, key.map(str::to_owned));
-        let (ended_by, creations) = (Writes::default(), self.creations);
+        let id = self.history.facts.len();
+        let write = self.number;
+        let origin = self.origin;
+        let key = key.map(str::to_owned);
+        let ended_by = Writes::default();
+        let creations = self.creations;
         self.history.facts.push(Fact { id, write, origin, field, key, what, ended_by, creations });
     }
 

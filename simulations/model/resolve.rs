@@ -16,7 +16,8 @@ impl<'a> Reader<'a> {
     /// `siblings` has the latest value first.
     pub fn resolve(self, resolver: Resolver, siblings: &[&'a Fact]) -> Vec<Outcome<'a>> {
         let values = Vec::from_iter(siblings.iter().filter_map(|fact| fact.value()));
-        let (different, listed) = (distinct(values.clone()), Vec::from_iter(values.iter().copied().cloned()));
+        let different = distinct(values.clone());
+        let listed = Vec::from_iter(values.iter().copied().cloned());
         if values.len() == 1 || (different.len() == 1 && resolver != Resolver::SumOfChanges) {
             return vec![Outcome::among(values[0].clone(), Vec::new())];
         }
@@ -72,7 +73,8 @@ impl<'a> Reader<'a> {
 
     /// The value, and all that it descends from.
     fn ancestors(self, fact: &Fact) -> Ids {
-        let (mut all, mut open) = (Ids::new(), vec![fact.id]);
+        let mut all = Ids::new();
+        let mut open = vec![fact.id];
         while let Some(id) = open.pop() {
             if all.insert(id) {
                 open.extend(self.history.facts[id].version().into_iter().flat_map(|version| &version.parents));

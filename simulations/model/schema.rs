@@ -136,7 +136,8 @@ impl Field {
     }
 
     fn invariant(&self) -> Option<Json> {
-        let (name, rollback) = (self.name, Kind::Contested(Resolver::Rollback));
+        let name = self.name;
+        let rollback = Kind::Contested(Resolver::Rollback);
         let check = match (self.kind == rollback, self.inner == rollback) {
             (true, _) => format!("!has(doc.{name}) || doc.{name} <= {VALID_MAX}"),
             (_, true) => format!("!has(doc.{name}) || !has(doc.{name}.a) || doc.{name}.a <= {VALID_MAX}"),

@@ -268,7 +268,8 @@ impl<'a> Tree<'a> {
             [only] if only.node == node.id && siblings.len() == 1 => Some(only.place),
             _ => moves.clone().next().is_none().then_some(node.place),
         };
-        let (siblings, moves) = (siblings.iter().map(|node| node.id).collect(), moves.map(|it| it.place).collect());
+        let siblings = siblings.iter().map(|node| node.id).collect();
+        let moves = moves.map(|it| it.place).collect();
         Some(Part {
             id: node.id,
             slot: node.slot.clone(),
@@ -350,7 +351,8 @@ impl Comparison<'_> {
             self.put((parent, slot, ROOT), part.zip(old.get(key)), value, &named[key])?;
         }
         let [items, values] = [old, new].map(|list| list.as_array().map_or(&[][..], Vec::as_slice));
-        let (mut order, mut next) = (Vec::new(), 0);
+        let mut order = Vec::new();
+        let mut next = 0;
         for (n, value) in values.iter().enumerate() {
             // "An element without a name that stands where another one was replaces it." Letters do not.
             let is_replaced = |item: &Json| parent != ROOT && label(item) == item && !values.contains(item);
@@ -428,7 +430,8 @@ pub(crate) fn hash(value: impl Hash) -> u64 {
 fn have_one_order(lists: &[Vec<Id>]) -> bool {
     let mut pairs = BTreeSet::from_iter(lists.iter().flat_map(|list| list.windows(2)).map(|pair| (pair[0], pair[1])));
     loop {
-        let (followers, before) = (BTreeSet::from_iter(pairs.iter().map(|pair| pair.1)), pairs.len());
+        let followers = BTreeSet::from_iter(pairs.iter().map(|pair| pair.1));
+        let before = pairs.len();
         pairs.retain(|pair| followers.contains(&pair.0));
         if pairs.len() == before {
             return pairs.is_empty();

@@ -101,7 +101,8 @@ pub(crate) fn merged(old: Option<&Json>, patch: &Json) -> Json {
 /// Returns `None` if the range is outside the text.
 pub(crate) fn spliced(text: &str, at: usize, delete: usize, insert: &str) -> Option<Json> {
     let letters = Vec::from_iter(text.chars());
-    let (before, after) = (letters.get(..at)?, letters.get(at + delete..)?);
+    let before = letters.get(..at)?;
+    let after = letters.get(at + delete..)?;
     Some(json!(String::from_iter(before) + insert + &String::from_iter(after)))
 }
 

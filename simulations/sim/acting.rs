@@ -78,7 +78,8 @@ struct ActorCopy {
 /// Takes or renews the lock. Returns its token, and whether earlier writes may be missing.
 async fn take_lock(host: &SimHost, lock: &Lock, holder: String, kept: Option<u64>) -> Result<(u64, bool), String> {
     // A later answer would leave too little of the lease.
-    let (asked, half) = (host.clock(), Duration::from_millis(lock.lease.0 / 2));
+    let asked = host.clock();
+    let half = Duration::from_millis(lock.lease.0 / 2);
     let late = |()| "the voters did not answer within half of the lease".to_owned();
     if let Some(token) = kept {
         match either(renew(host, &lock.name, token), host.sleep_until(asked + half)).await.map_err(late)? {
@@ -194,7 +195,8 @@ fn write_of(document: &str, change: &Change, replica: &Replica) -> Result<(Addre
         Change::Put(Json::Object(fields)) => Ok(Write::Put(fields)),
         Change::Put(other) => Err(format!("a document must be an object, not {other}")),
         Change::Patch(patch) => {
-            let (shown, schema) = (replica.view(address.as_str()), replica.schemas().of(address.collection()).0);
+            let shown = replica.view(address.as_str());
+            let schema = replica.schemas().of(address.collection()).0;
             Revision::new(Patch::Merge(patch), shown, schema, false).map(Write::Revision).map_err(|it| it.to_string())
         }
         Change::Incr(field, by) => Ok(Write::Upsert(vec![Edit::Incr { field, by }])),
@@ -263,7 +265,9 @@ impl Acting {
         if world.now_us / 1_000 >= until_ms || Some(turns) == actor.turns {
             return;
         }
-        let (every_us, lock, holder) = (actor.every.us(), actor.lock.clone(), actor.name.clone());
+        let every_us = actor.every.us();
+        let lock = actor.lock.clone();
+        let holder = actor.name.clone();
         let gap_us = every_us / 2 + self.copies[copy].rng.below(every_us);
         world.after(gap_us, Next::Turn { copy });
         let subject = format!("{SUBJECT}{copy}");
@@ -303,7 +307,8 @@ impl Acting {
         if let Some(Outage { fault, from_us, .. }) = first
             && self.first_turn_us? > *from_us
         {
-            let (at, advice) = (seconds(*from_us), "Begin the fault later, or give an actor an earlier `from`");
+            let at = seconds(*from_us);
+            let advice = "Begin the fault later, or give an actor an earlier `from`";
             return Some(format!(
                 "no actor had a turn before the fault `{fault}` at {at}, so it met no work. {advice}"
             ));
@@ -326,11 +331,13 @@ impl Acting {
     }
 
     fn actor_decides(&mut self, world: &mut World, copy: usize, grant: Option<(u64, bool)>) {
-        let (token, writes_may_be_missing) = (grant.map(|(token, _)| token), matches!(grant, Some((_, true))));
+        let token = grant.map(|(token, _)| token);
+        let writes_may_be_missing = matches!(grant, Some((_, true)));
         self.copies[copy].token = token;
         let random = self.copies[copy].rng.below(1_000_000);
         let ActorCopy { actor: index, host, turns, .. } = self.copies[copy];
-        let (actor, collections) = (&world.plan.scenario.actors[index], &self.collections);
+        let actor = &world.plan.scenario.actors[index];
+        let collections = &self.collections;
         let documents = &documents_at(world, host, |collection| {
             collections.contains(collection) || actor.is_closure() && check_writable(collection).is_ok()
         });
@@ -461,7 +468,8 @@ impl Acting {
         let is_own = |name: &str| world.plan.scenario.collections.contains_key(collection_of(name));
         let broken = replica.conflicts().iter().find(|it| it.rule.is_some() && is_own(&it.document)).cloned();
         if let Some(conflict) = broken {
-            let (rule, name) = (conflict.rule.as_deref().unwrap_or_default(), &conflict.document);
+            let rule = conflict.rule.as_deref().unwrap_or_default();
+            let name = &conflict.document;
             world.fail_at_conflict("rule", host, format!("the rule `{rule}` does not hold for {name}"), &conflict);
         }
     }

@@ -53,7 +53,8 @@ impl World {
     /// One replica writes twice, but only its first write reaches `others`.
     fn live_first_day(&mut self, sleeper: usize, others: &mut State) {
         let loaded = self.load(sleeper).unwrap_or_default();
-        let (config, now) = (self.config(sleeper, &loaded), self.now(sleeper));
+        let config = self.config(sleeper, &loaded);
+        let now = self.now(sleeper);
         let mut replica = Replica::new(config, self.hosts[sleeper].keys.clone(), loaded, now);
         self.write_earlier(&mut replica, DELETED, put(json!({ "n": 1 })), now);
         deliver(&replica, others);
@@ -63,7 +64,8 @@ impl World {
     }
 
     fn write_earlier(&mut self, replica: &mut Replica, name: &str, write: Write, now: Now) {
-        let (before, from) = (copies(replica, &[name.to_owned()]), replica.own_seq());
+        let before = copies(replica, &[name.to_owned()]);
+        let from = replica.own_seq();
         let address = Address::parse(name).expect("the name is valid");
         replica.write(&[(address, write)], Awaited::Here, now).expect("nothing forbids the write");
         let verdict = self.ledger.record(replica, from, &before, 0);
@@ -90,7 +92,8 @@ impl Driver {
         let clock = old.state.clock().clone();
         old.state.raise_floor(&clock);
         let world = &mut self.world;
-        let (config, now) = (world.config(0, &old), world.now(0));
+        let config = world.config(0, &old);
+        let now = world.now(0);
         let mut replica = Replica::new(config, world.hosts[0].keys.clone(), old, now);
         world.write_earlier(&mut replica, DELETED, Write::Delete, now);
         replica.flush_store(now);
@@ -105,10 +108,12 @@ impl Driver {
 
     /// A real start loads the whole state. This one has an empty state, so its cost does not grow with the age.
     fn generate_start(&mut self, start: u32, hosts: usize, is_replaced: bool, into: &mut State) {
-        let (host, name) = (start as usize % hosts, format!("former-{start}"));
+        let host = start as usize % hosts;
+        let name = format!("former-{start}");
         let world = &mut self.world;
         let node = if is_replaced { world.node_id(&name) } else { world.hosts[host].node };
-        let (config, mut now) = (world.config(host, &Loaded::default()), world.now(host));
+        let config = world.config(host, &Loaded::default());
+        let mut now = world.now(host);
         now.wall_ms -= 2 * world.limits.departed_ms;
         let mut replica = Replica::new(config, Arc::new(SimKeys(node)), Loaded::default(), now);
         if is_replaced {
@@ -125,7 +130,8 @@ impl Driver {
 
     pub(super) fn begin_restart(&mut self, host: usize) {
         let world = &mut self.world;
-        let (now, is_up) = (world.now(host), world.hosts[host].is_up());
+        let now = world.now(host);
+        let is_up = world.hosts[host].is_up();
         let Some(process) = world.hosts[host].process.as_mut().filter(|_| is_up) else { return };
         if world.rng.happens(CRASH_P) {
             self.stop(host, true);

@@ -321,7 +321,8 @@ fn many_forged_batches_do_not_end_the_alert_of_a_fence() {
         let replica: &mut Replica = &mut process.replica;
         let before = fenced(replica, now);
         if !before.is_empty() {
-            let (id, count) = (replica.id(), replica.config().limits.incidents as u64);
+            let id = replica.id();
+            let count = replica.config().limits.incidents as u64;
             (0..count).for_each(|seq| replica.handle(Input::Forged { replica: id, seq }, now));
             return assert_eq!(fenced(replica, now), before);
         }

@@ -68,7 +68,9 @@ impl World {
     /// The link is free for the next bytes of `from`.
     pub(super) fn transmit(&mut self, link: u64, from: usize) {
         let Some(open) = self.network.links.get_mut(&link).filter(|open| open.open[open.side(from)]) else { return };
-        let (side, to, bytes_per_ms) = (open.side(from), open.other(from), self.network.settings.kilobytes_per_s);
+        let side = open.side(from);
+        let to = open.other(from);
+        let bytes_per_ms = self.network.settings.kilobytes_per_s;
         let outbox = &mut open.outboxes[side];
         if self.network.faults.is_cut(from, to) || self.hosts[from].paused {
             outbox.is_busy = true;
@@ -78,7 +80,8 @@ impl World {
         if has_backlog {
             outbox.backlog_due_us = self.now_us + BACKLOG_MS * 1_000;
         }
-        let (complete, next) = (outbox.leaving.take(), outbox.begin(PIECE_MS.saturating_mul(bytes_per_ms) as usize));
+        let complete = outbox.leaving.take();
+        let next = outbox.begin(PIECE_MS.saturating_mul(bytes_per_ms) as usize);
         outbox.is_busy = next.is_some();
         if let Some(message) = complete {
             self.dispatch(from, to, link, message);

@@ -84,7 +84,8 @@ impl Caches {
     }
 
     fn invalidation(&mut self, key: Key) -> Invalidation {
-        let (tool, tag) = (key.tool().to_owned(), TAGS[self.rng.index(TAGS.len())].to_owned());
+        let tool = key.tool().to_owned();
+        let tag = TAGS[self.rng.index(TAGS.len())].to_owned();
         match self.rng.below(10) {
             0..5 => Invalidation::Key(key),
             5..8 => Invalidation::Tag { tool: self.rng.happens(0.5).then_some(tool), tag },
@@ -139,14 +140,16 @@ fn observe(host: &SimHost, check: impl FnOnce(&mut History, ProcessId, &Shadow, 
 
 /// Runs the tool under a lease.
 async fn compute(host: &SimHost, call: &Call, lease: Duration) -> u64 {
-    let (Call { key, value, tag, ttl_ms, .. }, index) = (call.clone(), host.index());
+    let Call { key, value, tag, ttl_ms, .. } = call.clone();
+    let index = host.index();
     let leased = key.clone();
     observe(host, move |history, _, node, _| {
         history.began(value, &key, tag, ttl_ms, node);
         Ok(())
     });
     host.report(move |programs, world| {
-        let (at, now_ms) = ((index, world.hosts[index].generation), world.now_us / 1_000);
+        let at = (index, world.hosts[index].generation);
+        let now_ms = world.now_us / 1_000;
         let (verdict, took_over) = programs.caches.history.leased(at, &leased, value, now_ms, lease.as_millis() as u64);
         world.probes.reached_if(Probe::CacheLeaseTakenOver, took_over);
         world.record_verdict(index, verdict);
@@ -195,7 +198,9 @@ async fn look_up(cache: Cache<SimHost>, call: Call) {
 
 /// A program calls the library. Its computation can fail.
 async fn get_or_compute(cache: Cache<SimHost>, call: Call) {
-    let (host, options, own) = (&cache.host, call.options(), &call);
+    let host = &cache.host;
+    let options = call.options();
+    let own = &call;
     let run = move || async move {
         let value = compute(host, own, LEASE_MAX).await;
         ended(host, value);
@@ -209,7 +214,8 @@ async fn get_or_compute(cache: Cache<SimHost>, call: Call) {
 
 async fn invalidate(cache: Cache<SimHost>, invalidation: Invalidation) {
     if cache.begin_invalidation(&invalidation).is_ok() {
-        let (replica, seq) = (cache.host.look(Replica::id), cache.host.look(Replica::own_seq));
+        let replica = cache.host.look(Replica::id);
+        let seq = cache.host.look(Replica::own_seq);
         cache.host.report(move |programs, world| {
             let dot = (world.ledger.number(&replica), seq);
             programs.caches.history.invalidated(invalidation, dot);
@@ -218,7 +224,8 @@ async fn invalidate(cache: Cache<SimHost>, invalidation: Invalidation) {
 }
 
 fn check_statistics(cache: &Cache<SimHost>) {
-    let (statistics, index) = (cache.statistics(), cache.host.index());
+    let statistics = cache.statistics();
+    let index = cache.host.index();
     cache.host.report(move |_, world| {
         world.probes.reached_if(Probe::CacheCopyRead, statistics.hits_from_copies > 0);
         world.probes.reached_if(Probe::CacheWaited, statistics.hits_after_wait > 0);

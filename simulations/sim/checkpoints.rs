@@ -52,7 +52,8 @@ impl Checkpoints {
     }
 
     fn take(&mut self, world: &mut World) {
-        let (host, now) = (self.host, world.now(self.host));
+        let host = self.host;
+        let now = world.now(self.host);
         let Some(process) = &mut world.hosts[host].process else { return };
         let held = process.replica.ballots().acceptor().registers();
         let accepted = held.filter_map(|(name, held)| Some((name.to_string(), held.accepted.clone()?)));

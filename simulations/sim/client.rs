@@ -55,7 +55,8 @@ impl Clients {
     pub(super) fn act(&mut self, driver: &mut Driver) {
         let Driver { world, sessions, .. } = driver;
         let workload = &world.plan.scenario.workload;
-        let (rate, read) = (workload.rate, workload.read);
+        let rate = workload.rate;
+        let read = workload.read;
         if world.now_us >= workload.until.us() || rate <= 0.0 {
             return;
         }
@@ -65,7 +66,8 @@ impl Clients {
         let gap_us = self.rng.gap(1e6 / rate).max(1);
         let client = self.rng.index(sessions.by_client.len());
         let transaction = self.generator.transaction(client);
-        let (reads, moves) = (self.rng.happens(read), self.rng.happens(0.1));
+        let reads = self.rng.happens(read);
+        let moves = self.rng.happens(0.1);
         let target = self.rng.index(world.hosts.len());
         world.after(gap_us, Next::Client);
         sessions.check_at(world, target, client);
@@ -100,7 +102,8 @@ impl Clients {
 
     /// Lets the client take one step of a special workload. The step may add writes to the transaction.
     fn act_as(&mut self, driver: &mut Driver, kind: Kind, home: usize, client: usize, transaction: &mut Transaction) {
-        let (Driver { world, programs, .. }, mut request) = (&mut *driver, None);
+        let Driver { world, programs, .. } = &mut *driver;
+        let mut request = None;
         match kind {
             Kind::Lock => request = programs.locks.act(world, home, client),
             Kind::Task => programs.tasks.act(world, home, client, transaction),
@@ -326,7 +329,8 @@ impl Driver {
         let verdict = process.shadow.check(&process.replica, &mut world.ledger);
         // Do not count the node's own writes as deliveries from other nodes.
         process.shadow.take_arrived();
-        let (me, has_written) = (world.ledger.number(&process.replica.id()), process.replica.own_seq() > from);
+        let me = world.ledger.number(&process.replica.id());
+        let has_written = process.replica.own_seq() > from;
         world.trace.step(world.now_us, host, What::Write, world.ledger.digest_from(me, from));
         if has_written {
             world.note(host, None, What::Write, || documents.join(", "));

@@ -148,10 +148,8 @@ impl Simulation {
         self.run_until(self.driver.world.now_us + STEP_US / 2);
         let world = &mut self.driver.world;
         let Some(replica) = world.hosts[home].replica() else { return };
-        let (members, has_sessions) = (
-            replica.members(),
-            [Kind::Ttl, Kind::Worker].iter().any(|it| world.plan.scenario.workload.mix.contains_key(it)),
-        );
+        let members = replica.members();
+        let has_sessions = [Kind::Ttl, Kind::Worker].iter().any(|it| world.plan.scenario.workload.mix.contains_key(it));
         let is_lost =
             |node: &_| !members.is_ephemeral(node) && !world.staying_replicas().any(|it| it.id().node == *node);
         let lost = members.present().chain(members.expired().copied()).filter(is_lost);

@@ -40,7 +40,8 @@ static MODELS: LazyLock<Vec<Json>> = LazyLock::new(|| [BY_FIELD, CHANGES].into_i
 fn taught_by(operator: Operator) -> Option<Json> {
     let about_ours = |mut decision: Decision| {
         if decision.case.kind == Kind::Number {
-            (decision.case.collection, decision.case.field) = (COLLECTION.to_owned(), "advisor".to_owned());
+            decision.case.collection = COLLECTION.to_owned();
+            decision.case.field = "advisor".to_owned();
         }
         decision
     };
@@ -142,7 +143,8 @@ mod tests {
         for model in MODELS.iter() {
             let trained_model = TrainedModel::parse(&model.to_string()).unwrap();
             let mut case = case();
-            (case.collection, case.field) = (COLLECTION.to_owned(), "advisor".to_owned());
+            case.collection = COLLECTION.to_owned();
+            case.field = "advisor".to_owned();
             assert!(
                 matches!(trained_model.model.advise(&case), Advice::Use { .. }),
                 "{:?}",

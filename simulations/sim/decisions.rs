@@ -95,7 +95,8 @@ impl Decisions {
     }
 
     fn request(world: &mut World, home: usize, client: usize, document: usize, change: FieldsChange) -> Request {
-        let (name, asked) = (name(document), world.decided.asks(&name(document), change.clone()).into());
+        let asked = world.decided.asks(&name(document), change.clone()).into();
+        let name = name(document);
         world.note(home, None, What::Write, || {
             plain(&format!("client {client} asks a quorum to decide {name}: {change:?}"))
         });

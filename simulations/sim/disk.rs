@@ -115,7 +115,8 @@ impl Disk {
             None => return false,
             Some(DiskWrite::Append(append)) => {
                 self.write_log(&append, &append.sectors());
-                (self.log_end, self.watermark) = (self.log_end + append.bytes(), append.number);
+                self.log_end = self.log_end + append.bytes();
+                self.watermark = append.number;
                 for change in Change::read_all(&append.record) {
                     if let Ok(Change::Row { tree, key, value }) = change {
                         self.image.note_committed(tree, key, value);
@@ -204,7 +205,8 @@ impl Disk {
 
     /// Returns to an earlier image without changing the disk id, so that nothing on the disk shows the rollback.
     pub fn rewind(&mut self, image: Image) {
-        (self.image, self.watermark) = (image, 0);
+        self.image = image;
+        self.watermark = 0;
         self.in_flight.clear();
         self.before.clear();
         self.epoch += 1;

@@ -30,7 +30,8 @@ pub(super) struct Driver {
 
 impl Driver {
     pub fn new(world: World) -> Self {
-        let (scenario, nodes) = (&world.plan.scenario, world.plan.scenario.cluster.nodes);
+        let scenario = &world.plan.scenario;
+        let nodes = world.plan.scenario.cluster.nodes;
         Self {
             programs: Programs::new(world.plan.seed, nodes),
             sessions: Sessions::new(scenario.workload.clients, nodes),
@@ -163,7 +164,8 @@ impl Driver {
 
     /// Carries out the outputs of a replica, in order. Returns the inputs that follow from them.
     fn carry_out(&mut self, host: usize) -> Vec<Input> {
-        let (mut inputs, mut closed) = (Vec::new(), Vec::new());
+        let mut inputs = Vec::new();
+        let mut closed = Vec::new();
         let Some(process) = &mut self.world.hosts[host].process else { return inputs };
         let outputs: Vec<Output> = process.replica.drain().collect();
         for output in outputs {

@@ -93,7 +93,8 @@ impl World {
     /// Ends the run, unless it has failed before. `node` is `None` if the finding is about the whole cluster.
     pub(super) fn fail(&mut self, oracle: &'static str, node: Option<usize>, text: String) {
         if self.finding.is_none() {
-            let (host, text) = (node.unwrap_or(0), self.with_names(&text));
+            let host = node.unwrap_or(0);
+            let text = self.with_names(&text);
             self.note(host, None, What::Finding, || format!("{oracle}: {text}"));
             self.finding = Some(Finding { oracle, node: host, at_us: self.now_us, text });
             self.evidence.node = node;
@@ -140,7 +141,8 @@ impl World {
     }
 
     pub(super) fn story(&self) -> Option<Story> {
-        let (finding, evidence) = (self.finding.as_ref()?, &self.evidence);
+        let finding = self.finding.as_ref()?;
+        let evidence = &self.evidence;
         let mut documents = evidence.documents.clone();
         if documents.is_empty() {
             let words: BTreeSet<&str> = finding.text.split([' ', ',', ':', ';', '"']).collect();
@@ -177,7 +179,8 @@ impl World {
     /// The write that made the op `<replica>:<seq>` in one of the documents.
     fn write_of(&self, dot: &str, documents: &Documents) -> Option<&Written> {
         let (replica, seq) = dot.rsplit_once(':')?;
-        let (replica, seq): (ReplicaId, u64) = (replica.parse().ok()?, seq.parse().ok()?);
+        let replica: ReplicaId = replica.parse().ok()?;
+        let seq: u64 = seq.parse().ok()?;
         let has_op = |origin: &Origin| self.evidence.writers[origin.writer] == replica && origin.seq >= seq;
         let mut writes = self.evidence.writes.iter();
         writes.find(|write| documents.contains_key(&write.document) && write.origin.as_ref().is_some_and(has_op))

@@ -102,7 +102,8 @@ impl Expectations {
         let Expect { within, after, .. } = world.plan.scenario.expects[expect];
         if let Some(first) = late.first().copied() {
             let event = if after == Some(After::Heal) { "the last fault ended" } else { "the last write" };
-            let (within, late) = (within.unwrap_or_default(), list(late.into_iter().map(node_name)));
+            let within = within.unwrap_or_default();
+            let late = list(late.into_iter().map(node_name));
             let text =
                 format!("the expectation `converged` failed: {within} after {event}, {late} lacked earlier writes");
             world.fail_with(
@@ -134,7 +135,8 @@ impl Expectations {
             Some(replica) if !replica.membership().has_data() => "has no data".to_owned(),
             Some(replica) => format!("has {} ops", replica.state().clock().iter().map(|(_, seq)| seq).sum::<u64>()),
         };
-        let (stayers, within) = (world.stayers(), world.plan.scenario.converged_within());
+        let stayers = world.stayers();
+        let within = world.plan.scenario.converged_within();
         let states = list(stayers.iter().map(|host| format!("{} {}", node_name(*host), state(*host))));
         let text = format!("the nodes are not equal {within} after the last fault and the last write: {states}");
         let first = stayers.first().copied().unwrap_or(0);
@@ -232,7 +234,8 @@ impl Expectations {
             Expectation::Rebuilt => (world.statistics.rebuilt == 0).then(|| "no node rebuilt its store".into()),
             Expectation::Decided => (undecided > 0).then(|| format!("{undecided} requests got no decision")),
             Expectation::Joined => (!not_joined.is_empty()).then(|| {
-                let (nodes, calm) = (list(not_joined.iter().copied().map(node_name)), world.plan.scenario.calm_ms());
+                let nodes = list(not_joined.iter().copied().map(node_name));
+                let calm = world.plan.scenario.calm_ms();
                 format!("{nodes} lacked the data of the cluster at {}", seconds(calm * 1_000))
             }),
             Expectation::Quorum => {

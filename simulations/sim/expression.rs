@@ -46,7 +46,8 @@ impl TryFrom<String> for Expression {
         // The core refuses unknown functions and deep nesting. It knows no `sum`, but `size` has the same form.
         folkmoot_core::conflict::Expression::parse(&text.replace("sum(", "size(")).map_err(|it| wrong(it.cause))?;
         let tree = stacker::grow(PARSER_STACK_BYTES, || Parser::default().parse(&text));
-        let (mut tree, mut variables) = (tree.map_err(|error| wrong(error.to_string()))?, BTreeSet::new());
+        let mut tree = tree.map_err(|error| wrong(error.to_string()))?;
+        let mut variables = BTreeSet::new();
         let levels = prepare(&mut tree, &[], &mut variables);
         Ok(Self { text, tree: Arc::new(tree), variables, levels })
     }
@@ -171,7 +172,8 @@ fn describe(error: &ExecutionError) -> String {
         }
         ExecutionError::ValuesNotComparable(a, b) => format!("{} cannot be compared with {}", shown(a), shown(b)),
         ExecutionError::NoSuchOverload(call) => {
-            let (name, types) = (call.function().trim_matches(['_', '@']), call.argument_types().join(" and "));
+            let name = call.function().trim_matches(['_', '@']);
+            let types = call.argument_types().join(" and ");
             format!("`{name}` does not work with {types}")
         }
         other => super::plain::plain(&other.to_string()),
@@ -192,7 +194,8 @@ impl TryFrom<String> for Template {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let (mut parts, mut rest) = (Vec::new(), text.as_str());
+        let mut parts = Vec::new();
+        let mut rest = text.as_str();
         while let Some((before, open)) = rest.split_once('{') {
             let (inside, after) = open.split_once('}').ok_or_else(|| format!("`{text}` lacks a closing `}}`"))?;
             parts.push((before.to_owned(), Expression::try_from(inside.to_owned())?));

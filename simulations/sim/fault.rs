@@ -247,7 +247,8 @@ impl Fault {
         require(self.period != Some(Millis(0)), "period", "`period` must be above 0")?;
         require(self.peer.is_none() || self.peer != self.node, "peer", "`peer` must differ from `node`")?;
         if let Some(groups) = &self.groups {
-            let (all, sides) = (groups.concat(), groups.iter().filter(|group| !group.is_empty()).count());
+            let all = groups.concat();
+            let sides = groups.iter().filter(|group| !group.is_empty()).count();
             let cause = "a partition needs at least two groups, such as [[\"node-1\"], [\"node-2\", \"node-3\"]]";
             require(sides >= 2, "groups", cause)?;
             require(BTreeSet::from_iter(&all).len() == all.len(), "groups", "a node can be in only one group")?;

@@ -65,14 +65,16 @@ impl Fences {
         let others = (NEVER_FENCED..world.hosts.len()).filter(|host| world.hosts[*host].node != world.hosts[home].node);
         let running: Vec<ReplicaId> = others.filter_map(|host| Some(world.hosts[host].replica()?.id())).collect();
         let replica = *self.rng.pick(&running)?;
-        let (address, at) = (fence::address(&replica).ok()?, world.hosts[home].replica()?);
+        let address = fence::address(&replica).ok()?;
+        let at = world.hosts[home].replica()?;
         if !world.is_visible(home, address.as_str()) {
             let node = Edit::Set { field: "node".into(), value: json!(replica.node.to_string()) };
             transaction.writes.push((address, Write::Upsert(vec![node])));
             return None;
         }
         let slot = at.state().replica_table().slot(&replica)?;
-        let (before, covered) = (at.fences().get(slot).cloned(), at.state().clock().get(slot));
+        let before = at.fences().get(slot).cloned();
+        let covered = at.state().clock().get(slot);
         let seq = (covered + 3).saturating_sub(self.rng.below(6));
         let next = Fence {
             replica: replica.to_string(),

@@ -214,7 +214,8 @@ impl SimHost {
     pub(super) fn step<R>(&self, documents: Vec<String>, act: impl FnOnce(&mut Replica, Now) -> R) -> R {
         let mut loan = locked(&self.0.loan);
         let loan = loan.as_mut().expect("a workflow changes the replica only while it is polled");
-        let (before, from) = (copies(&loan.replica, &documents), loan.replica.own_seq());
+        let before = copies(&loan.replica, &documents);
+        let from = loan.replica.own_seq();
         let result = act(&mut loan.replica, self.now());
         let verdict = loan.ledger.record(&loan.replica, from, &before, loan.at_us);
         loan.violation = loan.violation.take().or(verdict.err());
@@ -326,8 +327,10 @@ impl Host for SimHost {
     async fn ask(&self, name: &str, request: QuorumRequest) -> QuorumResult {
         tasks::check_deletion(self, name);
         let id = self.step(vec![name.to_owned()], |replica, now| replica.ask_about(name, request.clone(), now));
-        let (host, name, subject, _awaited) =
-            (self.index(), name.to_owned(), self.subject(), OpenRequest(self.clone(), id));
+        let host = self.index();
+        let name = name.to_owned();
+        let subject = self.subject();
+        let _awaited = OpenRequest(self.clone(), id);
         self.report(move |programs, world| {
             let question = programs.question(world, host, subject, name, request);
             world.record_question(host, id, question);
@@ -452,7 +455,9 @@ impl UpkeepHost for SimHost {
     ) -> Result<(), WriteError> {
         let selected = self.step(Vec::new(), select);
         let documents: Vec<String> = selected.iter().map(Address::to_string).collect();
-        let (host, task, before) = (self.index(), self.subject(), self.look(|replica| copies(replica, &documents)));
+        let host = self.index();
+        let task = self.subject();
+        let before = self.look(|replica| copies(replica, &documents));
         self.step(documents, |replica, now| remove(replica, &selected, now))
             .map_err(|error| WriteError::of(&[], error))?;
         self.report(move |programs, world| programs.retention.on_removed(world, host, &task, &before));
@@ -560,10 +565,14 @@ impl Driver {
         subject: Option<String>,
         act: impl FnOnce(&SimHost) -> R,
     ) -> Option<R> {
-        let (now, at_us, world) = (self.world.now(host), self.world.measured_us(), &mut self.world);
+        let now = self.world.now(host);
+        let at_us = self.world.measured_us();
+        let world = &mut self.world;
         let process = world.hosts[host].process.as_mut()?;
-        let (replica, ledger) = (process.replica.take()?, std::mem::take(&mut world.ledger));
-        let (state, from) = (&process.sim_host.0, replica.own_seq());
+        let replica = process.replica.take()?;
+        let ledger = std::mem::take(&mut world.ledger);
+        let state = &process.sim_host.0;
+        let from = replica.own_seq();
         *locked(&state.now) = now;
         *locked(&state.loan) = Some(Loan { replica, ledger, subject, at_us, written: None, violation: None });
         let result = act(&process.sim_host);

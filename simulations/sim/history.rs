@@ -47,7 +47,8 @@ impl World {
         let archive = Archive::open(disk.history.clone()).ok()?;
         disk.log_records().for_each(|record| _ = archive_record(&archive, &record));
         self.due_at(host, self.now_us + rng.below(TICK_US), Due::History);
-        let (exchange, upkeep) = (Exchange::new(PATIENCE_MS, rng.bits()), Upkeep::new(retention, PATIENCE_MS));
+        let exchange = Exchange::new(PATIENCE_MS, rng.bits());
+        let upkeep = Upkeep::new(retention, PATIENCE_MS);
         Some(History { archive, exchange, upkeep, rng })
     }
 
@@ -101,7 +102,8 @@ impl World {
         // After a fork, no past is the correct one.
         let process = self.hosts[host].process.as_ref().filter(|process| !process.shadow.is_blind());
         let (Some(process), Some(view)) = (process, self.view(host)) else { return };
-        let (past, replica) = (view.at(at), &*process.replica);
+        let past = view.at(at);
+        let replica = &*process.replica;
         self.probes.reached_if(Probe::HistoryExpired, view.retained_from() > HybridTime(0));
         self.probes.reached_if(Probe::PastIncomplete, !past.is_complete());
         self.statistics.past_answers += u64::from(past.is_complete());
@@ -129,7 +131,8 @@ impl Driver {
         if message.is_none() {
             world.due_at(host, world.now_us + TICK_US, Due::History);
         }
-        let (now, is_up) = (world.now(host), world.hosts[host].is_up());
+        let now = world.now(host);
+        let is_up = world.hosts[host].is_up();
         let Some(process) = world.hosts[host].process.as_mut().filter(|_| is_up) else { return };
         let Some(History { archive, exchange, upkeep, rng }) = &mut process.history else { return };
         let now = process.replica.surroundings(now);

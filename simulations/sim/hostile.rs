@@ -41,7 +41,8 @@ impl World {
 
     /// Returns a batch with the same dots as `message`, but with different content. Its signature is valid.
     fn forked(&mut self, host: usize, message: &[u8]) -> Option<Arc<[u8]>> {
-        let (replica, fork) = (self.hosts[host].replica()?, self.hosts[host].fork.as_ref()?);
+        let replica = self.hosts[host].replica()?;
+        let fork = self.hosts[host].fork.as_ref()?;
         let state = replica.state();
         let table = PeerSlots::identity(state.replica_table().len());
         let Ok(Message::Batch { batch, prompt }) = Message::decode(message, &table) else { return None };
@@ -63,8 +64,10 @@ impl World {
             full.push(seq, &op);
         }
         let hash = chain(&previous, &replica.id(), batch.first, batch.count, &full.into_bytes());
-        let (signature, ops) = (self.hosts[host].keys.sign(&hash), own.into_bytes());
-        let (first, seq) = (batch.first, batch.last());
+        let signature = self.hosts[host].keys.sign(&hash);
+        let ops = own.into_bytes();
+        let first = batch.first;
+        let seq = batch.last();
         let batch = Batch { signature, ops: &ops, ..batch };
         let sent: Arc<[u8]> = Message::Batch { batch, prompt }.encode().into();
         self.ledger.on_fork(&replica.id(), first);

@@ -117,7 +117,8 @@ impl Faults {
             Replace => driver.replace_host(node),
             Vanish => {
                 driver.stop(node, true);
-                (driver.world.hosts[node].has_vanished, driver.world.hosts[node].stays) = (true, false);
+                driver.world.hosts[node].has_vanished = true;
+                driver.world.hosts[node].stays = false;
             }
             Clone => driver.world.clone_host(node),
             Skew | Jump => driver.world.hosts[node].clock.shift(fault.ms.unwrap_or(0)),
@@ -147,7 +148,8 @@ impl Faults {
         let world = &mut driver.world;
         let Some(outage) = world.evidence.outages.get_mut(&index) else { return };
         outage.until_us.get_or_insert(world.now_us);
-        let (fault, node) = (outage.fault.clone(), outage.fault.node.unwrap_or(0));
+        let fault = outage.fault.clone();
+        let node = outage.fault.node.unwrap_or(0);
         world.happened(node, None, What::Healed, index as u64, || fault.to_string());
         for (from, to) in self.cuts.remove(&index).unwrap_or_default() {
             world.heal(from, to);
@@ -263,7 +265,8 @@ impl Faults {
     fn tamper_with_disk(&mut self, driver: &mut Driver, index: usize, fault: &Fault, node: usize) {
         driver.stop(node, true);
         let world = &mut driver.world;
-        let (disk, rng) = (&mut world.hosts[node].disk, &mut world.rng);
+        let disk = &mut world.hosts[node].disk;
+        let rng = &mut world.rng;
         match fault.kind {
             FaultKind::BitFlip => disk.flip_bit(rng),
             FaultKind::Misdirect => disk.misdirect(rng),
@@ -288,11 +291,19 @@ impl World {
     /// Starts a second host from a copy of the node's disk.
     fn clone_host(&mut self, node: usize) {
         let copy = self.add_host();
-        let (image, original) = (self.hosts[node].disk.image(), &self.hosts[node]);
-        let (id, name, keys, clock) = (original.node, original.name.clone(), original.keys.clone(), original.clock);
+        let image = self.hosts[node].disk.image();
+        let original = &self.hosts[node];
+        let id = original.node;
+        let name = original.name.clone();
+        let keys = original.keys.clone();
+        let clock = original.clock;
         let host = &mut self.hosts[copy];
-        (host.node, host.name, host.keys, host.clock) = (id, name, keys, clock);
-        (host.copy_of, host.stays) = (Some(node), false);
+        host.node = id;
+        host.name = name;
+        host.keys = keys;
+        host.clock = clock;
+        host.copy_of = Some(node);
+        host.stays = false;
         host.disk.restore(image);
         self.after(10_000, Next::Start { host: copy });
         self.after(11_000, Next::Dial { host: copy });
@@ -340,7 +351,8 @@ impl Driver {
         let world = &mut self.world;
         let new = world.node_id(&format!("node {node} after {}", world.hosts[node].generation));
         let host = &mut world.hosts[node];
-        (host.node, host.notes) = (new, Default::default());
+        host.node = new;
+        host.notes = Default::default();
         host.keys = Arc::new(SimKeys(new));
         host.disk.wipe();
         host.disk.history = Default::default();

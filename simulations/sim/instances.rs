@@ -74,7 +74,8 @@ impl Instances {
         let own = self.mocks.iter().filter(|mock| mock.host == host);
         let documents: Vec<String> = own.map(|mock| mock.address.to_string()).collect();
         world.begin_flow(host, None, move |sim_host| async move {
-            let (own, prober) = (Mutex::new(OwnInstances::default()), MockProber(sim_host.clone()));
+            let own = Mutex::new(OwnInstances::default());
+            let prober = MockProber(sim_host.clone());
             let checks = locked(&own).check(sim_host.clone(), prober.clone());
             let others = either(follow(&sim_host, &own, &documents), send_heartbeats(&prober, &own));
             let _ = either(sim_host.sleep_until(end), either(others, checks)).await;
@@ -161,7 +162,9 @@ impl Instances {
     fn set_mode(&mut self, at: usize, mode: Mode, now_us: u64) {
         let (least, most) = if self.rng.happens(0.5) { FLAP_US } else { STEADY_US };
         let mock = &mut self.mocks[at];
-        (mock.mode, mock.changed_us, mock.holds_us) = (mode, Some(now_us), now_us + self.rng.between(least, most));
+        mock.mode = mode;
+        mock.changed_us = Some(now_us);
+        mock.holds_us = now_us + self.rng.between(least, most);
     }
 
     fn on_check(&mut self, host: usize, service: &str) -> Reply {
@@ -174,7 +177,8 @@ impl Instances {
     }
 
     fn on_restart(&mut self, world: &mut World, host: usize, service: &str) -> Reply {
-        let (at, works) = (self.find(host, service)?, self.rng.happens(0.5));
+        let at = self.find(host, service)?;
+        let works = self.rng.happens(0.5);
         if works && self.mocks[at].mode != Mode::Up {
             self.set_mode(at, Mode::Up, world.now_us);
             world.probes.reached(Probe::InstanceRestarted);
@@ -190,13 +194,15 @@ struct MockProber(SimHost);
 
 impl Prober for MockProber {
     async fn check(&self, service: &str, _: &Check, _: bool) -> Answer {
-        let (host, service) = (self.0.index(), service.to_owned());
+        let host = self.0.index();
+        let service = service.to_owned();
         let reply = self.0.query(move |programs, _| programs.instances.on_check(host, &service)).await;
         answer_after(&self.0, reply).await
     }
 
     async fn recover(&self, service: &str, _: &str) -> Answer {
-        let (host, service) = (self.0.index(), service.to_owned());
+        let host = self.0.index();
+        let service = service.to_owned();
         let reply = self.0.query(move |programs, world| programs.instances.on_restart(world, host, &service)).await;
         answer_after(&self.0, reply).await
     }
@@ -220,7 +226,8 @@ async fn follow(host: &SimHost, own: &Mutex<OwnInstances>, documents: &[String])
 
 /// An erring instance reports its failure. A hanging one sends nothing.
 async fn send_heartbeats(prober: &MockProber, own: &Mutex<OwnInstances>) {
-    let (host, index) = (&prober.0, prober.0.index());
+    let host = &prober.0;
+    let index = prober.0.index();
     loop {
         let mode =
             host.query(move |programs, _| Some(programs.instances.mocks[programs.instances.find(index, MAIL)?].mode));

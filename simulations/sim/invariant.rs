@@ -178,7 +178,8 @@ impl Invariant {
                 }
             }
         }
-        let (name, place) = (&self.name, subject.map(|name| format!(" for {name}")).unwrap_or_default());
+        let place = subject.map(|name| format!(" for {name}")).unwrap_or_default();
+        let name = &self.name;
         let check = self.check.as_ref().map(|check| format!(": {}", check.text())).unwrap_or_default();
         let text = match result {
             Ok(_) => format!("the invariant `{name}` does not hold{place}{check}"),

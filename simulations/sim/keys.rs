@@ -39,7 +39,8 @@ mod tests {
 
     #[test]
     fn a_signature_holds_for_its_message_and_its_node_only() {
-        let (alice, bob) = (SimKeys(NodeId([1; 32])), SimKeys(NodeId([2; 32])));
+        let alice = SimKeys(NodeId([1; 32]));
+        let bob = SimKeys(NodeId([2; 32]));
         let signature = alice.sign(&[7; 32]);
         assert!(bob.verify(&alice.node(), &[7; 32], &signature));
         assert!(!bob.verify(&alice.node(), &[8; 32], &signature));

@@ -25,7 +25,9 @@ const CLASS: &str = "contradiction";
 const GRACE_US: u64 = 600_000_000;
 
 pub(super) fn act(world: &mut World, home: usize, transaction: &mut Transaction) {
-    let (name, draw, pick) = (NAMES[world.rng.index(NAMES.len())], world.rng.below(10), world.rng.bits());
+    let name = NAMES[world.rng.index(NAMES.len())];
+    let draw = world.rng.below(10);
+    let pick = world.rng.bits();
     world.probes.reached(Probe::KnowledgeChanged);
     let Some(replica) = world.hosts[home].replica() else { return };
     let writes = match read(replica, name) {
@@ -37,8 +39,10 @@ pub(super) fn act(world: &mut World, home: usize, transaction: &mut Transaction)
 }
 
 fn add(replica: &Replica, name: &str, at: u64) -> Option<Vec<(Address, Write)>> {
-    let (document, city) = (document_of(name), name.rsplit(['/', '#']).next()?);
-    let (text, mut writes) = (format!("Ada lives in {city}"), Vec::new());
+    let document = document_of(name);
+    let city = name.rsplit(['/', '#']).next()?;
+    let text = format!("Ada lives in {city}");
+    let mut writes = Vec::new();
     let mut fields = json!({ "type": "fact", "content": text });
     if document == name {
         writes.push((Address::parse(name).ok()?, Write::Put(fields.as_object()?.clone())));
@@ -49,7 +53,8 @@ fn add(replica: &Replica, name: &str, at: u64) -> Option<Vec<(Address, Write)>> 
         writes.push((Address::parse(document).ok()?, Write::Upsert(edits)));
         writes.push((Address::parse(&statement::vector_of(name)).ok()?, Write::Upsert(vec![set(OWNER, json!(name))])));
     }
-    let (new, writer) = (statements_in(document, fields.as_object()?).pop()?, replica.id().to_string());
+    let new = statements_in(document, fields.as_object()?).pop()?;
+    let writer = replica.id().to_string();
     for old in NAMES.into_iter().filter_map(|other| read(replica, other)) {
         let address = Address::parse(&KnowledgeConflict::name_of([&new, &old])).ok()?;
         let siblings = [&new, &old].map(|it| json!({ "value": it, "dot": it.id, "replica": writer, "at": at }));
@@ -78,7 +83,8 @@ fn decide(replica: &Replica, draw: u64, pick: u64) -> Option<Vec<(Address, Write
 /// Judges the writes of [`TASK`] by what its node shows just before them.
 pub(super) fn check_removal(host: &SimHost, writes: &[(Address, Write)]) {
     let Some((address, write)) = writes.first() else { return };
-    let (name, at) = (address.to_string(), host.index());
+    let name = address.to_string();
+    let at = host.index();
     let Some((probe, is_needed, is_decision)) = host.look(|replica| judge(replica, &name, write)) else { return };
     host.report(move |_, world| {
         world.probes.reached(probe);
@@ -90,7 +96,8 @@ pub(super) fn check_removal(host: &SimHost, writes: &[(Address, Write)]) {
 
 /// Returns what the write does, whether that removes something with an effect, and whether it deletes a decision.
 fn judge(replica: &Replica, name: &str, write: &Write) -> Option<(Probe, bool, bool)> {
-    let (fields, all) = (replica.view(name)?.fields, disputes(replica));
+    let fields = replica.view(name)?.fields;
+    let all = disputes(replica);
     let Some((_, pair, decision)) = all.iter().find(|(other, ..)| other == name) else {
         return Some((Probe::VectorDeleted, read(replica, fields.get(OWNER)?.as_str()?).is_some(), false));
     };

@@ -56,7 +56,8 @@ impl Laws {
         let document = self.draw_document(driver.world.plan.scenario.workload.keys as usize);
         let (index, usage, action) = self.draw_action(document);
         let Self { schema, documents, .. } = self;
-        let ((history, maker), field) = (&mut documents[document], &schema.0[index]);
+        let (history, maker) = &mut documents[document];
+        let field = &schema.0[index];
         let Some(view) = driver.world.hosts[home].replica().map(|replica| replica.view(history.name())) else { return };
         let transactions = maker.transactions(action, (field, field.name, usage), view.as_ref().map(|it| &it.fields));
         for write in transactions.into_iter().flatten().flatten() {
@@ -78,14 +79,15 @@ impl Laws {
         document: usize,
         write: &model::Write,
     ) -> Result<bool, Violation> {
-        let (schema, history) = (&self.schema, &self.documents[document].0);
+        let schema = &self.schema;
+        let history = &self.documents[document].0;
         let world = &mut driver.world;
         let is_judged = !driver.programs.retention.has_lost_writes(history.name());
         let Some(process) = world.hosts[home].process.as_ref().filter(|_| is_judged) else { return Ok(false) };
         let Some(before) = history.check(schema, &process.replica, &process.shadow)? else { return Ok(false) };
         world.probes.reached_if(Probe::MergeJudged, history.has_concurrent_writes(&before));
-        let (name, first) =
-            (history.name().to_owned(), (world.ledger.number(&process.replica.id()), process.replica.own_seq() + 1));
+        let name = history.name().to_owned();
+        let first = (world.ledger.number(&process.replica.id()), process.replica.own_seq() + 1);
         let must_store = history.must_store(schema, &before, write);
         let is_missing = *write == model::Write::Delete && before.shown.is_none();
         let (Ok(address), Some(translated)) = (Address::parse(&name), translate(write)) else { return Ok(false) };
@@ -94,7 +96,8 @@ impl Laws {
         }
         let transaction = Transaction { writes: vec![(address, translated)], durability, ..Transaction::default() };
         let is_stored = driver.transact(home, client, transaction, &[name]);
-        let (schema, history) = (&self.schema, &mut self.documents[document].0);
+        let schema = &self.schema;
+        let history = &mut self.documents[document].0;
         match (must_store, is_stored) {
             (Ok(true), false) => wrong("laws", history.describe(&format!("`{write}` stored nothing")))?,
             (Err(_), true) => wrong("laws", history.describe(&format!("`{write}` was not refused")))?,

@@ -45,7 +45,8 @@ pub(super) fn hosts_of(vm: usize, hosts: usize) -> (usize, usize) {
 impl Leased {
     pub fn on_start(&mut self, world: &mut World, host: usize) {
         let cluster = &world.plan.scenario.cluster;
-        let (vms, hosts) = (cluster.leased_vms, cluster.nodes);
+        let vms = cluster.leased_vms;
+        let hosts = cluster.nodes;
         if vms == 0 || host >= hosts {
             return;
         }
@@ -114,13 +115,16 @@ impl Leased {
 
 /// Runs the VM if its document names this host, or if the host `other` is lost.
 async fn supervise(host: SimHost, vm: usize, other: usize) {
-    let (vms, index, id) = (Vms::on(host.clone()), host.index(), id(vm));
+    let vms = Vms::on(host.clone());
+    let index = host.index();
+    let id = id(vm);
     let (Some(node), worker) = (host.query(move |_, world| Some(world.hosts[other].node)).await, node_name(index))
     else {
         return;
     };
     let mut own = vms.get(&id).ok().and_then(|vm| vm.running_under.get(&worker).copied());
-    let (mut was_alive, mut has_lost) = (false, false);
+    let mut was_alive = false;
+    let mut has_lost = false;
     loop {
         let is_alive = host.look(|replica| replica.membership().liveness(&node) != Liveness::Down);
         was_alive |= is_alive;

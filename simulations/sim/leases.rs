@@ -72,7 +72,8 @@ impl Lease {
     }
 
     fn overstayed(&self, write: &Written) -> String {
-        let (node, late) = (node_name(self.node), seconds(write.at_us - self.until_us));
+        let node = node_name(self.node);
+        let late = seconds(write.at_us - self.until_us);
         format!("{node} wrote {} {late} after its lease of {self} had expired", write.document)
     }
 }
@@ -90,9 +91,11 @@ impl Leases {
         let until_us = at_us.saturating_add(lease_ms.saturating_mul(1_000));
         if let Some(last) = self.0.iter_mut().rfind(|lease| lease.lock == lock) {
             if last.token == token && holder.is_some() && renewal > last.renewal && !last.is_released {
-                (last.until_us, last.renewal) = (until_us, renewal);
+                last.until_us = until_us;
+                last.renewal = renewal;
             } else if (last.token < token || last.token == token && holder.is_none()) && at_us < last.until_us {
-                (last.until_us, last.is_released) = (at_us, true);
+                last.until_us = at_us;
+                last.is_released = true;
             }
             if last.token >= token {
                 return;
@@ -100,7 +103,8 @@ impl Leases {
         }
         if let Some(holder) = holder.filter(|_| is_grant) {
             self.0.drain(..usize::from(self.0.len() == LEASES_MAX));
-            let (from_us, is_released) = (at_us, false);
+            let from_us = at_us;
+            let is_released = false;
             self.0.push_back(Lease { lock, token, holder, node, from_us, until_us, is_released, lease_ms, renewal });
         }
     }
@@ -130,7 +134,8 @@ impl Leases {
     /// The lines about the leases behind these writes, and the first write that came after its lease. Without writes,
     /// all leases until `at_us` count.
     pub(super) fn explain(&self, writes: &[Written], at_us: u64) -> (Vec<String>, Option<String>) {
-        let (mut shown, mut cause) = (BTreeSet::new(), None);
+        let mut shown = BTreeSet::new();
+        let mut cause = None;
         for write in writes {
             let Some(at) = self.0.iter().rposition(|it| it.node == write.node && it.from_us <= write.at_us) else {
                 continue;
@@ -153,7 +158,8 @@ impl Leases {
     pub fn check(&self, writes: &[Written], end_us: u64) -> Result<Option<Overstay>, String> {
         let ended_us = end_us.saturating_sub(IN_FLIGHT_US);
         let expired = self.0.iter().filter(|lease| lease.has_expired(ended_us));
-        let (mut cause, mut is_checked) = ("no lease expired. Let a fault cut off a holder for longer", false);
+        let mut cause = "no lease expired. Let a fault cut off a holder for longer";
+        let mut is_checked = false;
         for lock in BTreeSet::from_iter(expired.clone().map(|lease| &lease.lock)) {
             let own = Vec::from_iter(self.0.iter().filter(|lease| lease.lock == *lock));
             let last_of = |write: &Written| own.iter().rfind(|it| it.node == write.node && it.from_us <= write.at_us);
@@ -169,7 +175,9 @@ impl Leases {
             });
             if let Some((lease, last)) = late.clone().next_back() {
                 let advice = "A holder must stop by its own clock when it cannot renew its lease";
-                let (text, node, at_us) = (format!("{}. {advice}", lease.overstayed(last)), last.node, last.at_us);
+                let text = format!("{}. {advice}", lease.overstayed(last));
+                let node = last.node;
+                let at_us = last.at_us;
                 let documents = late.map(|(_, write)| write.document.clone()).collect();
                 return Ok(Some(Overstay { text, node, at_us, documents }));
             }
@@ -194,7 +202,8 @@ mod tests {
     fn takeover() -> Leases {
         let mut leases = Leases::default();
         for (second, node, token, renewal, is_grant) in [(1, 0, 1, 0, true), (2, 0, 1, 1, false), (6, 1, 2, 0, true)] {
-            let (lock, holder) = ("cron".into(), Some("me".into()));
+            let lock = "cron".into();
+            let holder = Some("me".into());
             leases.note(second * SECOND, node, LeaseNews { lock, token, holder, lease_ms: 3_000, renewal, is_grant });
         }
         leases.note(8 * SECOND, 1, LeaseNews { lock: "cron".into(), token: 2, ..LeaseNews::default() });

@@ -47,7 +47,8 @@
 //!     "#,
 //! )?;
 //! scenario.actors.push(Actor::new("candidate", |turn| {
-//!     let (document, changes) = (format!("leaders/{}", turn.node), vec![Change::Put(json!({}))]);
+//!     let document = format!("leaders/{}", turn.node);
+//!     let changes = vec![Change::Put(json!({}))];
 //!     turn.documents.is_empty().then(|| Action { document, changes, ..Action::default() })
 //! }));
 //! scenario.invariants.push(Invariant::new("one leader", &["leaders"], |leaders| leaders.len() <= 1));

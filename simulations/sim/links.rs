@@ -72,7 +72,8 @@ impl World {
             return;
         }
         let Some(open) = self.network.links.get(&link) else { return };
-        let (side, to) = (open.side(from), open.other(from));
+        let side = open.side(from);
+        let to = open.other(from);
         if !open.open[side] {
             return;
         }
@@ -183,7 +184,8 @@ impl Driver {
             world.probes.reached(Probe::LinkBroke);
             return;
         };
-        let (side, from) = (open.side(to), open.other(to));
+        let side = open.side(to);
+        let from = open.other(to);
         let peer = open.nodes[1 - side];
         if !open.open[side] || open.generations[side] != world.hosts[to].generation {
             return;
@@ -201,7 +203,8 @@ impl Driver {
     pub(super) fn close_end(&mut self, link: u64, host: usize, why: &str) {
         let world = &mut self.world;
         let Some(open) = world.network.links.get(&link) else { return };
-        let (side, other) = (open.side(host), open.other(host));
+        let side = open.side(host);
+        let other = open.other(host);
         if !open.open[side] {
             return;
         }
@@ -227,7 +230,8 @@ impl Driver {
     pub(super) fn notice(&mut self, link: u64, host: usize) {
         let world = &mut self.world;
         let Some(open) = world.network.links.get(&link) else { return };
-        let (side, other) = (open.side(host), open.other(host));
+        let side = open.side(host);
+        let other = open.other(host);
         let cut = world.network.faults.is_cut(host, other) || world.network.faults.is_cut(other, host);
         let gone = !open.open[1 - side] || open.generations[1 - side] != world.hosts[other].generation;
         if cut || gone {

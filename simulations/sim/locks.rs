@@ -150,7 +150,8 @@ impl Simulation {
         let Some(home) = world.home_with_quorum().filter(|_| !self.driver.programs.locks.history.is_empty()) else {
             return;
         };
-        let (decided, floor) = (world.probes.count(Probe::Decided), self.driver.programs.locks.history.place(0));
+        let decided = world.probes.count(Probe::Decided);
+        let floor = self.driver.programs.locks.history.place(0);
         let is_decided = |driver: &Driver| driver.world.probes.count(Probe::Decided) > decided;
         let is_alive = self.pursue(self.driver.world.now_us + 20_000_000, 2_000_000, is_decided, |driver| {
             let asked = Asked { client: 0, lock: 0, request: None, floor };

@@ -44,7 +44,8 @@ impl Messages {
     }
 
     fn new_message(&mut self, client: usize) -> OutgoingMessage {
-        let (rng, index) = (&mut self.rng, self.history.sent.len());
+        let rng = &mut self.rng;
+        let index = self.history.sent.len();
         OutgoingMessage {
             priority: if rng.happens(0.25) { Priority::Urgent } else { Priority::Normal },
             ttl_ms: rng.happens(0.1).then(|| rng.between(300, 1_500)),
@@ -147,7 +148,8 @@ impl Messages {
     /// A receiver reads a page, and acknowledges some of it. Returns true if its inbox has more.
     fn receive(&mut self, world: &mut World, home: usize, receiver: usize, limit: usize) -> bool {
         let is_stored_here = self.receivers[receiver].stored.is_some_and(|dot| has_op(world, home, dot));
-        let (now, inbox) = (world.now(home), inbox(receiver));
+        let now = world.now(home);
+        let inbox = inbox(receiver);
         let Some(replica) = world.hosts[home].replica() else { return false };
         let Self { rng, history, receivers, .. } = self;
         let receiver = &mut receivers[receiver];

@@ -51,7 +51,8 @@ impl Metrics {
 
     fn publish(&mut self, world: &mut World, home: usize, name: &str) -> Option<(Address, Write)> {
         let address = Address::new(COLLECTION, WORKERS[self.rng.index(WORKERS.len())]).ok()?;
-        let (view, now_ms) = (world.hosts[home].replica()?.view(address.as_str()), world.now(home).wall_ms);
+        let view = world.hosts[home].replica()?.view(address.as_str());
+        let now_ms = world.now(home).wall_ms;
         let known = view.as_ref().map(|view| worker_of(address.id(), &view.fields, true));
         self.published += 1;
         // The lower digits make each value unique.

@@ -48,7 +48,8 @@ impl Network {
 
     /// The links of both hosts with `relay`, if both work.
     fn hops(&self, hosts: &[Host], a: usize, b: usize, relay: usize) -> Option<[u64; 2]> {
-        let (faults, at) = (&self.faults, &hosts[relay]);
+        let faults = &self.faults;
+        let at = &hosts[relay];
         let hop = |end: usize| {
             let works = at.is_up() && !at.paused && !faults.is_cut(end, relay) && !faults.is_cut(relay, end);
             self.between.get(&pair(end, relay)).copied().filter(|_| works)
@@ -67,7 +68,8 @@ impl Network {
 
     pub(super) fn can_meet(&self, hosts: &[Host], a: usize, b: usize) -> bool {
         let apart = self.faults.is_cut(a, b) || self.faults.is_cut(b, a) || !self.has_path(hosts, a, b);
-        let (a, b) = (&hosts[a], &hosts[b]);
+        let a = &hosts[a];
+        let b = &hosts[b];
         a.is_up() && b.is_up() && !apart && a.node != b.node
     }
 

@@ -141,7 +141,8 @@ impl Network {
 
     pub fn open(&mut self, a: (usize, u64, NodeId), b: (usize, u64, NodeId)) -> u64 {
         self.next += 1;
-        let ((low, low_generation, low_node), (high, high_generation, high_node)) = (a.min(b), a.max(b));
+        let (low, low_generation, low_node) = a.min(b);
+        let (high, high_generation, high_node) = a.max(b);
         let link = Link {
             ends: [low, high],
             generations: [low_generation, high_generation],
@@ -169,7 +170,8 @@ impl Network {
     /// the message. Such a message is never dropped, duplicated or overtaken.
     pub fn send(&mut self, id: u64, from: usize, message: &Arc<[u8]>, must: bool, now_us: u64) -> Fate {
         let Some(link) = self.links.get_mut(&id) else { return Fate::Dropped };
-        let (side, to) = (link.side(from), link.other(from));
+        let side = link.side(from);
+        let to = link.other(from);
         if self.faults.is_cut(from, to) {
             link.stuck[side].push(message.clone());
             return Fate::Stuck;
@@ -226,7 +228,8 @@ impl Network {
             open.remove(&id);
         }
         link.stuck[side].clear();
-        let (ends, gone) = (pair(link.ends[0], link.ends[1]), !link.open.contains(&true));
+        let ends = pair(link.ends[0], link.ends[1]);
+        let gone = !link.open.contains(&true);
         if self.between.get(&ends) == Some(&id) {
             self.between.remove(&ends);
         }

@@ -135,7 +135,8 @@ fn a_fault_hits_the_holder_and_the_story_names_its_lease() {
 fn closures_act_check_and_shrink() {
     let mut scenario = parse(&format!("{HEAD}{CUT}"));
     scenario.actors.push(Actor::new("a", |turn| {
-        let (document, changes) = (format!("jobs/{}-{}", turn.node, turn.number), vec![Change::Put(json!({}))]);
+        let document = format!("jobs/{}-{}", turn.node, turn.number);
+        let changes = vec![Change::Put(json!({}))];
         (turn.documents.len() < 4).then(|| Action { document, changes, ..Action::default() })
     }));
     scenario.invariants.push(Invariant::new("four", &["jobs"], |jobs| jobs.len() <= 4));

@@ -173,11 +173,14 @@ impl Placements {
 }
 
 async fn place(host: SimHost, at: Place, amounts: Amounts, releases: u64) {
-    let (capacities, index, thing) = (Capacities::on(host.clone()), host.index(), thing(at.1));
+    let capacities = Capacities::on(host.clone());
+    let index = host.index();
+    let thing = thing(at.1);
     let me = host.look(Replica::id).to_string();
     let right = || capacities.read(&worker(at.0)).ok().and_then(|read| read.escrow.rights.get(&me).cloned());
     let before = right();
-    let (by, placed) = (me.clone(), thing.clone());
+    let by = me.clone();
+    let placed = thing.clone();
     host.report(move |programs, _| programs.placements.history.replaces(at.0, &by, &placed, false));
     let placed = capacities.place(&worker(at.0), &thing, &amounts).await;
     // If another replica had placed the thing already, the placement belongs to that other replica.

@@ -9,7 +9,9 @@ const WRAPPERS: [&str; 7] = ["Some", "Ok", "String", "Number", "Bool", "Object",
 /// Turns `Held { by: Some(NodeId(7)) }` into `held (by: 7)`. Text in double quotes stays as it is.
 pub(super) fn plain(text: &str) -> String {
     // For each open bracket, what is written when it closes.
-    let (mut plain, mut closers, mut rest) = (String::new(), Vec::new(), text);
+    let mut plain = String::new();
+    let mut closers = Vec::new();
+    let mut rest = text;
     while let Some(first) = rest.chars().next() {
         let len = match first {
             '"' => quoted_len(rest),

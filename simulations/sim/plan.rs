@@ -215,7 +215,8 @@ impl PlanBuilder {
     /// Gives each node a role, and lets some stay away for long. The first three are permanent and may vote, and are never
     /// lost without a replacement.
     fn draw_members(&mut self, [least, most]: [usize; 2], rng: &mut Rng) {
-        let (scenario, nodes) = (&mut self.scenario, rng.between(least as u64, most as u64) as usize);
+        let scenario = &mut self.scenario;
+        let nodes = rng.between(least as u64, most as u64) as usize;
         scenario.cluster.nodes = nodes;
         for node in 3..scenario.nodes_ever() {
             match rng.below(8) {
@@ -232,11 +233,12 @@ impl PlanBuilder {
         let until = scenario.workload.until.0;
         for _ in 0..rng.between(1, 3) {
             let kinds = [(FaultKind::Isolate, 6), (FaultKind::Crash, 1), (FaultKind::Pause, 1)];
-            let (kind, at) = (rng.weighted(&kinds).unwrap_or_default(), rng.between(until / 10, until / 2));
+            let kind = rng.weighted(&kinds).unwrap_or_default();
+            let at = rng.between(until / 10, until / 2);
             // Some return long after the last write, when the clean-ups have had their time.
             let latest = if rng.happens(0.5) { until } else { 3 * until };
-            let (node, heal) =
-                (other(rng).filter(|_| rng.happens(0.85)), rng.between(at + until / 8, latest).max(at + 1));
+            let node = other(rng).filter(|_| rng.happens(0.85));
+            let heal = rng.between(at + until / 8, latest).max(at + 1);
             scenario.faults.push(Fault { kind, node, at: Millis(at), heal: Some(Millis(heal)), ..Fault::default() });
         }
         scenario.faults.sort_by_key(|fault| fault.at);
@@ -250,7 +252,8 @@ impl PlanBuilder {
 
     /// Shrinks the long timers so that they end within the run, and keeps their order.
     fn draw_timers(&mut self, rng: &mut Rng) {
-        let (until, mut ms) = (self.scenario.workload.until.0, 0);
+        let until = self.scenario.workload.until.0;
+        let mut ms = 0;
         let [ephemeral, away, forget, permanent, leftovers, departed] =
             [(3_000, 5_000), (100, until / 8), (100, until / 2), (100, 2_000), (100, 2_000), (100, 2_000)].map(
                 |(least, most)| {
@@ -352,7 +355,8 @@ impl PlanBuilder {
                     rng.shuffle(&mut order);
                     let cut = 1 + rng.index(nodes.saturating_sub(1).max(1));
                     let right = order.split_off(cut.min(order.len()));
-                    (fault.kind, fault.groups) = (Partition, Some(vec![order, right]));
+                    fault.kind = Partition;
+                    fault.groups = Some(vec![order, right]);
                 }
                 Partition if fault.groups.is_none() => {
                     let cut = 1 + rng.index(nodes.saturating_sub(1).max(1));

@@ -48,7 +48,8 @@ impl World {
         let mut fields = joined("bystander");
         // It must not open the gate for the others.
         if !self.plan.scenario.cluster.previous_level.is_empty() {
-            (fields[LEVEL], fields[OPENED]) = (json!(FEATURE_LEVEL - 1), json!(FEATURE_LEVEL - 1));
+            fields[LEVEL] = json!(FEATURE_LEVEL - 1);
+            fields[OPENED] = json!(FEATURE_LEVEL - 1);
         }
         self.run_earlier(vec![(format!("members/{}", self.node_id("bystander")), fields)]);
     }
@@ -56,7 +57,8 @@ impl World {
     fn start_vms(&mut self, replica: &mut Replica) {
         let Ok(fields) = fields_of(&VmSpec { cpus: 1, memory_mb: 64, ..VmSpec::default() }) else { return };
         for vm in 0..self.plan.scenario.cluster.leased_vms {
-            let (name, worker) = (vm_name(vm), node_name(hosts_of(vm, self.hosts.len()).0));
+            let name = vm_name(vm);
+            let worker = node_name(hosts_of(vm, self.hosts.len()).0);
             self.write_recorded(replica, &name, Write::Put(fields.clone()));
             let request = RequestId(u128::MAX - vm as u128);
             let run = Vm::run(Take { holder: worker.clone(), lease: LEASE, request });
@@ -81,7 +83,8 @@ impl World {
     }
 
     fn run_earlier_with(&mut self, act: impl FnOnce(&mut Self, &mut Replica)) {
-        let (loaded, now) = (self.load(0).unwrap_or_default(), self.now(0));
+        let loaded = self.load(0).unwrap_or_default();
+        let now = self.now(0);
         let config = self.config(0, &loaded);
         let mut replica = Replica::new(config, self.hosts[0].keys.clone(), loaded, now);
         self.persist(0, &mut replica);
@@ -96,7 +99,8 @@ impl World {
     }
 
     fn record_change(&mut self, replica: &mut Replica, name: &str, change: impl FnOnce(&mut Replica, Now)) {
-        let (before, from) = (copies(replica, &[name.to_owned()]), replica.own_seq());
+        let before = copies(replica, &[name.to_owned()]);
+        let from = replica.own_seq();
         change(replica, self.now(0));
         self.persist(0, replica);
         let verdict = self.ledger.record(replica, from, &before, 0);
@@ -104,7 +108,8 @@ impl World {
     }
 
     pub(super) fn persist(&mut self, host: usize, replica: &mut Replica) {
-        let (now, disk) = (self.now(host), &mut self.hosts[host].disk);
+        let now = self.now(host);
+        let disk = &mut self.hosts[host].disk;
         loop {
             for output in replica.drain() {
                 if let Output::Persist { ticket, write } = output {

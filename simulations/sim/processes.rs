@@ -187,7 +187,8 @@ impl Driver {
         let id = replica.id();
         let removed_entries = RemovedEntries::default();
         let sim_host = SimHost::new(host, world.hosts[host].generation, world.hosts[host].notes.clone());
-        let (replica, history) = (Lent::new(replica), world.open_history(host));
+        let replica = Lent::new(replica);
+        let history = world.open_history(host);
         let process = Process {
             replica,
             history,

@@ -139,7 +139,8 @@ impl Programs {
 
     /// Checks the answer that a workflow gets.
     fn check_answer(&mut self, world: &mut World, question: FlowQuestion, outcome: &QuorumResult) -> Verdict {
-        let (name, asked) = (question.name.as_str(), question.asked.as_ref());
+        let name = question.name.as_str();
+        let asked = question.asked.as_ref();
         if let Some((eviction, asked)) = question.eviction.zip(asked) {
             self.evictions.on_answer(world, eviction, asked, outcome, &self.locks.history)?;
         }

@@ -60,7 +60,8 @@ impl Driver {
     }
 
     fn ask_lock(&mut self, host: usize, name: &str, change: LockChange, asked: locks::Asked) {
-        let (now, world) = (self.world.now(host), &mut self.world);
+        let now = self.world.now(host);
+        let world = &mut self.world;
         let Some(process) = &mut world.hosts[host].process else { return };
         let id = process.replica.ask_lock(name, change, now);
         world.trace.step(world.now_us, host, What::Write, id.0);
@@ -70,7 +71,8 @@ impl Driver {
 
     fn ask_fields(&mut self, host: usize, name: &str, change: FieldsChange, question: Question) {
         let Some(process) = &self.world.hosts[host].process else { return };
-        let (sim_host, mut asked) = (process.sim_host.clone(), QuorumRequestId(0));
+        let sim_host = process.sim_host.clone();
+        let mut asked = QuorumRequestId(0);
         self.locally(host, &[name.to_owned()], |replica, now| {
             let id = replica.ask_fields(name, change, now);
             sim_host.report(move |_, world| world.record_question(host, id, question));

@@ -93,7 +93,8 @@ impl Retention {
     /// Starts the tasks that every real node has.
     pub(super) fn start_upkeep(world: &mut World, host: usize, memory: Arc<CacheMemory>) {
         let Some(sim_host) = world.hosts[host].process.as_ref().map(|process| process.sim_host.clone()) else { return };
-        let (cache, announcer) = (Cache::on(sim_host.clone(), memory), sim_host.clone());
+        let cache = Cache::on(sim_host.clone(), memory);
+        let announcer = sim_host.clone();
         let parts = Parts { cache, key_age: KEY_AGE, announce: Box::new(move || announcer.announce()) };
         for (name, task) in upkeep::tasks(&sim_host, parts) {
             world.begin_flow(host, Some(name.to_owned()), |_| task);
@@ -138,7 +139,8 @@ impl Retention {
 
     /// An operator changes the worker of some host, or a worker without a registration asks for tasks.
     pub(super) fn change_worker(&mut self, world: &mut World, home: usize, transaction: &mut Transaction) {
-        let (host, draw) = (self.rng.index(world.hosts.len()), self.rng.below(10));
+        let host = self.rng.index(world.hosts.len());
+        let draw = self.rng.below(10);
         world.probes.reached(Probe::WorkerChanged);
         let Some(worker) = worker_at(world, home, host).filter(|_| draw >= 2) else {
             return world.begin_flow(home, None, move |sim_host| async move {
@@ -170,7 +172,8 @@ impl Retention {
             return world.probes.reached(Probe::SharesFolded);
         }
         let Some(Process { replica, shadow, .. }) = &world.hosts[host].process else { return };
-        let (mut probes, mut verdict) = (Vec::new(), Ok(()));
+        let mut probes = Vec::new();
+        let mut verdict = Ok(());
         for (name, document) in before {
             let collection = name.split('/').next().unwrap_or_default();
             let passed_over = passed_over(world, replica, collection == SESSIONS);
@@ -283,7 +286,8 @@ impl Retention {
 
     /// Nobody takes the capacity from a host, and some hosts are never undrained.
     fn check_own_worker(&mut self, world: &World, host: usize, name: &str) -> Verdict {
-        let (at, worker) = (&world.hosts[host], worker_at(world, host, host));
+        let at = &world.hosts[host];
+        let worker = worker_at(world, host, host);
         let own = worker.filter(|worker| worker.node == Some(at.node.to_string()));
         let now = own.map_or((false, false), |it| (!it.capacity.0.is_empty(), it.status == Status::Draining));
         let before = self.own_workers.insert((host, at.generation), now).unwrap_or_default();

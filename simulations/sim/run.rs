@@ -139,7 +139,8 @@ fn run_acts(plan: Plan, options: RunOptions, progress: &dyn Fn(u64)) -> RunOutco
 impl World {
     fn outcome(mut self, converged_us: Option<u64>, metrics: RunMetrics) -> RunOutcome {
         self.probes.reached_if(Probe::AckUnknown, self.promises.unknown > 0);
-        let (hash, story) = (self.trace.hash(), self.story());
+        let hash = self.trace.hash();
+        let story = self.story();
         let leases = if self.trace.is_recording() { self.evidence.leases.entries(self.now_us) } else { Vec::new() };
         let (mut entries, dropped) = self.trace.into_entries();
         if !leases.is_empty() {
@@ -292,7 +293,8 @@ impl Simulation {
     fn check_audit(&mut self, host: usize, loaded: &Loaded) {
         let world = &mut self.driver.world;
         let at = &world.hosts[host];
-        let (node, fresh) = (at.node, u64::from(world.plan.scenario.cluster.acquainted));
+        let node = at.node;
+        let fresh = u64::from(world.plan.scenario.cluster.acquainted);
         let twice = world.hosts.iter().any(|other| other.copy_of.is_some() && other.node == node);
         if at.disk.epoch > fresh || twice || at.fork.is_some() || at.attack.is_some() {
             return;
@@ -343,7 +345,8 @@ fn has_unreported_partitions(world: &World) -> bool {
 
 fn planned_cut(world: &World) -> Option<Cut> {
     let [fault] = &world.plan.scenario.faults[..] else { return None };
-    let (groups, heal) = (fault.groups.as_ref()?, fault.heal?);
+    let groups = fault.groups.as_ref()?;
+    let heal = fault.heal?;
     let calm = |host: &Host| {
         host.generation == 1 && !host.disturbed && host.replica().is_some_and(|replica| !replica.membership().in_tree())
     };

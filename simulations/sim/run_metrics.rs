@@ -65,7 +65,8 @@ impl World {
     /// Starts the measurement at the first write of a client. Earlier traffic is left out.
     pub(super) fn spread_begins(&mut self) {
         let (applied_before, received_before) = self.batches();
-        let (began_us, idle_bytes) = (self.now_us, std::mem::take(&mut self.spread.idle_bytes));
+        let began_us = self.now_us;
+        let idle_bytes = std::mem::take(&mut self.spread.idle_bytes);
         self.spread = Spread { began_us, applied_before, received_before, idle_bytes, ..Spread::default() };
     }
 

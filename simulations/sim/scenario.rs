@@ -529,7 +529,8 @@ pub fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>, String> {
 fn offset_of(text: &str, path: &[String]) -> usize {
     let Ok(root) = DeTable::parse(text) else { return 0 };
     let root = DeValue::Table(root.into_inner());
-    let (mut value, mut offset) = (&root, 0);
+    let mut value = &root;
+    let mut offset = 0;
     for key in path {
         let next = match value {
             DeValue::Table(table) => {
@@ -542,7 +543,8 @@ fn offset_of(text: &str, path: &[String]) -> usize {
             _ => None,
         };
         let Some((start, next)) = next else { break };
-        (value, offset) = (next.get_ref(), start);
+        value = next.get_ref();
+        offset = start;
     }
     offset
 }

@@ -60,7 +60,8 @@ pub(super) enum Mode {
 impl Services {
     pub fn new(seed: u64, nodes: usize) -> Self {
         let mut rng = Rng::of(seed, "services");
-        let (name, url) = (|host: usize| crate::node_name(host % nodes), |host| Check::Http(format!("http://{host}/")));
+        let name = |host: usize| crate::node_name(host % nodes);
+        let url = |host| Check::Http(format!("http://{host}/"));
         let mut mocks = Vec::new();
         for id in ["beside-owner", "elsewhere", "loopback", "command", "firewalled"] {
             let owner = if id == "beside-owner" { 0 } else { rng.index(nodes) };
@@ -105,7 +106,9 @@ impl Services {
     fn set_mode(&mut self, at: usize, mode: Mode, now_us: u64) {
         let (least, most) = if self.rng.happens(0.6) { FLAP_US } else { STEADY_US };
         let mock = &mut self.mocks[at];
-        (mock.mode, mock.changed_us, mock.holds_us) = (mode, now_us, now_us + self.rng.between(least, most));
+        mock.mode = mode;
+        mock.changed_us = now_us;
+        mock.holds_us = now_us + self.rng.between(least, most);
     }
 
     /// Starts the checks when the process of a host starts. They end with the workload, so that the nodes can agree.
@@ -127,7 +130,8 @@ impl Services {
 
     /// A client adds a service that its node lacks, or sometimes removes one. The mock may also fail or recover.
     pub(super) fn act(&mut self, world: &mut World, home: usize, transaction: &mut Transaction) {
-        let (now, now_us) = (world.now(home), world.now_us);
+        let now = world.now(home);
+        let now_us = world.now_us;
         let Some(replica) = world.hosts[home].replica() else { return };
         let at = self.rng.index(self.mocks.len());
         let mock = &mut self.mocks[at];
@@ -152,7 +156,8 @@ impl Services {
     fn on_check(&mut self, world: &mut World, host: usize, service: &str) -> Reply {
         let at = self.find(service)?;
         let mock = &self.mocks[at];
-        let (is_local, is_owner) = (mock.spec.check.is_local(), mock.spec.is_owner(&world.hosts[host].name));
+        let is_local = mock.spec.check.is_local();
+        let is_owner = mock.spec.is_owner(&world.hosts[host].name);
         let has_route = is_local || world.network.has_route(host, mock.near);
         let (truth, outcome) = match mock.mode {
             _ if mock.blocked_at == Some(host) => (Truth::WrongHost, Some(CheckOutcome::Forbidden)),
@@ -181,7 +186,8 @@ impl Services {
     pub(super) fn on_changed(&mut self, world: &mut World, host: usize, names: &[Arc<str>]) {
         for name in names.iter().filter_map(|name| name.strip_prefix(COLLECTION)?.strip_prefix('/')) {
             let (Some(at), Some(replica)) = (self.find(name), world.hosts[host].replica()) else { continue };
-            let (mock, process) = (&self.mocks[at], (host, world.hosts[host].generation));
+            let mock = &self.mocks[at];
+            let process = (host, world.hosts[host].generation);
             let verdict = self.history.check_events(at, mock, process, replica, &mut world.probes);
             world.record_verdict(host, verdict);
         }
@@ -203,7 +209,8 @@ pub(super) async fn answer_after(host: &SimHost, reply: Reply) -> Answer {
 
 impl Prober for MockProber {
     async fn check(&self, service: &str, _: &Check, _: bool) -> Answer {
-        let (host, service) = (self.0.index(), service.to_owned());
+        let host = self.0.index();
+        let service = service.to_owned();
         let reply = self.0.query(move |programs, world| programs.services.on_check(world, host, &service)).await;
         answer_after(&self.0, reply).await
     }

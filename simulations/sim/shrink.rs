@@ -204,7 +204,8 @@ mod tests {
             (1..200).map(|seed| run(&scenario, seed, options)).find(|outcome| outcome.finding.is_some()).unwrap();
         let finding = failing.finding.unwrap();
         let shrunk = shrink(&failing.plan, &finding, options);
-        let (many, few) = (failing.plan.scenario.faults.len(), shrunk.scenario.faults.len());
+        let many = failing.plan.scenario.faults.len();
+        let few = shrunk.scenario.faults.len();
         assert!(few <= many && shrunk.scenario.workload.mix.len() <= failing.plan.scenario.workload.mix.len());
         let read_back = Scenario::parse(&shrunk.scenario.to_toml()).unwrap();
         let again = run(&read_back, failing.seed, options).finding.unwrap();

@@ -133,7 +133,8 @@ impl Outage {
 
 impl fmt::Display for Outage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (fault, from) = (&self.fault, seconds(self.from_us));
+        let fault = &self.fault;
+        let from = seconds(self.from_us);
         match self.until_us {
             Some(until_us) if until_us == self.from_us => write!(f, "{fault}, at {from}"),
             Some(until_us) => write!(f, "{fault}, from {from} to {}", seconds(until_us)),
@@ -201,7 +202,9 @@ impl Story {
 /// The indexes of the writes that collided, and of the outages between them. If a fault separated some writes, those
 /// that only the usual delay separated are left out.
 fn collisions(writes: &[&Written], outages: &[Outage]) -> (BTreeSet<usize>, BTreeSet<usize>) {
-    let (mut raced, mut separated, mut separating) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut raced = BTreeSet::new();
+    let mut separated = BTreeSet::new();
+    let mut separating = BTreeSet::new();
     for (later, second) in writes.iter().enumerate() {
         for (earlier, first) in writes[..later].iter().enumerate().filter(|(_, first)| second.missed(first, outages)) {
             raced.extend([earlier, later]);

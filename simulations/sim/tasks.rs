@@ -71,7 +71,8 @@ impl Tasks {
     }
 
     fn new_task(&mut self, world: &mut World, home: usize) -> Option<(Address, Write)> {
-        let (task, count) = (self.made, self.rng.below(3).min(self.made as u64));
+        let task = self.made;
+        let count = self.rng.below(3).min(self.made as u64);
         self.made += 1;
         let spec = TaskSpec {
             after: (0..count).map(|_| id(self.rng.index(task))).collect(),
@@ -163,8 +164,10 @@ impl Tasks {
             return;
         }
         // Use a separate client for each task, because a client works on one task at a time.
-        let (client, end) = (usize::MAX - task, Ended::Done { result: Json::Null });
-        let (lease, naps) = (Duration::from_secs(1), [Duration::ZERO; 2]);
+        let client = usize::MAX - task;
+        let end = Ended::Done { result: Json::Null };
+        let lease = Duration::from_secs(1);
+        let naps = [Duration::ZERO; 2];
         Self::begin_shift(world, home, Shift { client, task: Some(task), lease, naps, starts: false, end });
     }
 }
@@ -181,7 +184,8 @@ fn retry(world: &mut World, home: usize, task: usize) {
 /// Checks each document that the retention decides about or deletes.
 pub(super) fn check_deletion(host: &SimHost, name: &str) {
     if host.subject() == "retention" {
-        let (index, verdict) = (host.index(), host.look(|replica| tasks::check_unneeded(replica, name, host.now())));
+        let index = host.index();
+        let verdict = host.look(|replica| tasks::check_unneeded(replica, name, host.now()));
         host.report(move |_, world| world.record_verdict(index, verdict));
     }
 }
@@ -190,7 +194,8 @@ pub(super) fn check_deletion(host: &SimHost, name: &str) {
 fn check_previous_version(host: &SimHost, task: usize) {
     let Some(mut fields) = host.look(|replica| Some(replica.view(&name(task))?.fields)) else { return };
     fields.retain(|field, _| field != AFTER && field != DUE_MS);
-    let (seen, index) = (Task::of(&id(task), &fields, Vec::new()), host.index());
+    let seen = Task::of(&id(task), &fields, Vec::new());
+    let index = host.index();
     if seen.state == TaskState::Pending && !seen.cancel && seen.not_before_ms <= host.now().wall_ms {
         host.report(move |it, world| world.record_verdict(index, it.tasks.prerequisites.check_start(&seen.id, None)));
     }
@@ -198,7 +203,8 @@ fn check_previous_version(host: &SimHost, task: usize) {
 
 /// A worker claims a task, does it, and reports how it ended.
 async fn work(host: SimHost, shift: Shift) {
-    let (tasks, worker) = (Workflows::on(host.clone()), format!("client-{}", shift.client));
+    let tasks = Workflows::on(host.clone());
+    let worker = format!("client-{}", shift.client);
     shift.task.into_iter().for_each(|task| check_previous_version(&host, task));
     let claimed = match shift.task {
         Some(task) => tasks.claim(&id(task), &worker, shift.lease).await.ok(),
@@ -208,9 +214,12 @@ async fn work(host: SimHost, shift: Shift) {
         }
     };
     if let Some(claim) = claimed {
-        let (id, token) = (claim.task.id, claim.grant.token);
+        let id = claim.task.id;
+        let token = claim.grant.token;
         host.reached(Probe::TaskClaimed);
-        let (started, results, index) = (id.clone(), claim.results, host.index());
+        let started = id.clone();
+        let results = claim.results;
+        let index = host.index();
         host.report(move |programs, world| {
             world.probes.reached_if(Probe::TaskFollowed, !results.is_empty());
             world.record_verdict(index, programs.tasks.prerequisites.check_start(&started, Some(&results)));
@@ -286,7 +295,8 @@ impl Simulation {
 /// The tasks that must still end, and the failed or cancelled ones that they wait for. A task with a deleted
 /// prerequisite can never start. Prerequisites have lower numbers than their dependents.
 fn open_tasks(world: &World, home: usize, made: usize) -> Vec<usize> {
-    let (mut can_end, mut tasks) = (BTreeSet::new(), Vec::new());
+    let mut can_end = BTreeSet::new();
+    let mut tasks = Vec::new();
     for (number, task) in (0..made).filter_map(|number| Some((number, task_at(world, home, number)?))) {
         let can_start = task.awaited().all(|other| can_end.contains(other));
         if !task.is_expired() && (can_start || task.state == TaskState::Done) {
@@ -294,7 +304,8 @@ fn open_tasks(world: &World, home: usize, made: usize) -> Vec<usize> {
         }
         tasks.push((number, task));
     }
-    let (mut needed, mut open) = (BTreeSet::new(), Vec::new());
+    let mut needed = BTreeSet::new();
+    let mut open = Vec::new();
     for (number, task) in tasks.iter().rev() {
         let must_end = !task.state.is_finished() || can_be_retried(task) && needed.contains(task.id.as_str());
         if task.state.is_held() || must_end && can_end.contains(&task.id) {

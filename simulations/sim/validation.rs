@@ -88,7 +88,8 @@ pub(super) fn check_writable(collection: &str) -> Result<(), String> {
 
 impl Scenario {
     pub(super) fn check(&self) -> Checked {
-        let (version, known) = (self.version, Self::VERSION);
+        let version = self.version;
+        let known = Self::VERSION;
         require(
             version == known,
             "version",
@@ -227,7 +228,8 @@ impl Scenario {
     }
 
     fn check_expect(&self, expect: &Expect) -> Checked {
-        let (is_converged, is_alert) = (expect.oracle == Expectation::Converged, expect.oracle == Expectation::Alert);
+        let is_converged = expect.oracle == Expectation::Converged;
+        let is_alert = expect.oracle == Expectation::Alert;
         require(!is_converged || expect.within.is_some(), "", "`converged` needs `within`")?;
         require(!is_alert || expect.kind.is_some(), "", "`alert` needs `kind`")?;
         require(is_converged || expect.within.is_none(), "within", "only `converged` can have `within`")?;

@@ -114,7 +114,8 @@ impl Vms {
             return None;
         }
         let place = (home, self.rng.index(self.made));
-        let (draw, to) = (self.rng.below(10), worker(self.rng.index(hosts)));
+        let draw = self.rng.below(10);
+        let to = worker(self.rng.index(hosts));
         match self.rng.below(20) {
             0 => Self::offer_room(world, home, transaction),
             1 => Self::stop_with_invented_token(world, place, &to),
@@ -125,7 +126,8 @@ impl Vms {
     }
 
     fn operate(&mut self, world: &mut World, place: Place, draw: u64, to: String) -> Option<(Address, Write)> {
-        let (home, vm) = (place.0, vm_at(world, place)?);
+        let home = place.0;
+        let vm = vm_at(world, place)?;
         let is_awaited = vm.migration.as_ref().map(|migration| migration.to == worker(home));
         match self.owners.get(&place).map(|owner| owner.token) {
             // A run must last until the next fault.
@@ -277,7 +279,8 @@ impl Vms {
         if let Some(owner) = self.owners.get_mut(&place) {
             world.probes.reached_if(Probe::VmOutlivedLease, owner.is_lasting && world.clock(place.0) > owner.ends);
             world.probes.reached_if(Probe::VmBecameAuto, owner.is_lasting && !is_lasting);
-            (owner.ends, owner.is_lasting) = (ends, is_lasting);
+            owner.ends = ends;
+            owner.is_lasting = is_lasting;
         }
         self.check_owner(world, place);
     }
@@ -330,10 +333,13 @@ async fn serve(host: SimHost, caller: VmCaller, vm: usize, lease: Duration, is_a
     if !host.reserves_vm(vm) {
         return;
     }
-    let (vms, worker, place) = (Workflows::on(host.clone()), worker(host.index()), (host.index(), vm));
+    let vms = Workflows::on(host.clone());
+    let worker = worker(host.index());
+    let place = (host.index(), vm);
     let orders = host.query(move |programs, _| programs.vms.pins.orders(vm)).await;
     if let Ok(run) = vms.run_as(caller, &id(vm), &worker, lease, Duration::ZERO).await {
-        let (token, orders) = (run.grant.token, orders.filter(|_| !run.failover.is_auto()));
+        let token = run.grant.token;
+        let orders = orders.filter(|_| !run.failover.is_auto());
         let mut keeper = LeaseKeeper::of(VmRenewer::new(vms.clone(), run.failover), &run.grant, lease);
         // The answer can arrive so late that the lease is about to end. Then the host does not start the VM.
         if keeper.check().is_ok() {
@@ -347,7 +353,8 @@ async fn serve(host: SimHost, caller: VmCaller, vm: usize, lease: Duration, is_a
                     });
                     break;
                 }
-                let (ends, is_lasting) = (keeper.ends_at(), keeper.is_lasting());
+                let ends = keeper.ends_at();
+                let is_lasting = keeper.is_lasting();
                 host.report(move |programs, world| programs.vms.vm_renewed(world, place, ends, is_lasting));
             }
             host.report(move |programs, _| _ = programs.vms.owners.remove(&place));
@@ -369,7 +376,8 @@ async fn serve(host: SimHost, caller: VmCaller, vm: usize, lease: Duration, is_a
 /// Reports the stop of the VMs that an earlier process of this host has left listed as running. This repeats, because
 /// the node may learn of them late, or may reach no quorum.
 async fn tidy(host: SimHost, caller: VmCaller) {
-    let (vms, worker) = (Workflows::on(host.clone()), worker(host.index()));
+    let vms = Workflows::on(host.clone());
+    let worker = worker(host.index());
     loop {
         for vm in (0..VMS_MAX).filter(|vm| host.reserves_vm(*vm)) {
             let ran = vms.get(&id(vm)).ok().filter(|vm| vm.running_on.contains(&worker));

@@ -312,7 +312,8 @@ impl WorkloadGenerator {
                 (schemas::COLLECTION, COLLECTION.to_owned(), definition(schema))
             }
             Kind::Policy => {
-                let (name, policy) = (["first", "second"][n as usize % 2], conflicting_writes::policy(&mut self.rng));
+                let name = ["first", "second"][n as usize % 2];
+                let policy = conflicting_writes::policy(&mut self.rng);
                 (schemas::POLICIES, name.to_owned(), policy.map_or(Write::Delete, definition))
             }
             Kind::Advise => {

@@ -283,7 +283,8 @@ impl World {
     /// Keeps an entry, if the run is recorded.
     pub(super) fn note(&mut self, node: usize, peer: Option<usize>, what: What, text: impl FnOnce() -> String) {
         if self.trace.is_recording() {
-            let (at_us, text) = (self.now_us, self.with_names(&text()));
+            let at_us = self.now_us;
+            let text = self.with_names(&text());
             self.trace.keep(|| Entry { at_us, node, peer, what, text });
         }
     }

@@ -151,7 +151,8 @@ impl<H: Renewer> LeaseKeeper<H> {
     }
 
     fn runs_out(&self) -> Option<Lost> {
-        let (now, ends) = (self.host.time(), self.lease.ends_at());
+        let now = self.host.time();
+        let ends = self.lease.ends_at();
         if self.lease.duty(now) != Duty::Stop || self.is_lasting() {
             return None;
         }
@@ -163,7 +164,8 @@ impl<H: Renewer> LeaseKeeper<H> {
 /// Waits until one of two futures finishes, and drops the other. Returns the result of `first` as `Ok`, or the result
 /// of `second` as `Err`.
 pub async fn either<A, B>(first: impl Future<Output = A>, second: impl Future<Output = B>) -> Result<A, B> {
-    let (mut first, mut second) = (pin!(first), pin!(second));
+    let mut first = pin!(first);
+    let mut second = pin!(second);
     poll_fn(|context| match first.as_mut().poll(context) {
         Poll::Ready(done) => Poll::Ready(Ok(done)),
         Poll::Pending => second.as_mut().poll(context).map(Err),

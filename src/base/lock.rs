@@ -32,7 +32,8 @@ pub struct Grant<T> {
 impl<T> Grant<T> {
     /// A grant that promises nothing about earlier writes.
     pub fn new(name: &str, holder: &str, token: u64, expires: T) -> Self {
-        let (name, holder) = (name.to_owned(), holder.to_owned());
+        let name = name.to_owned();
+        let holder = holder.to_owned();
         Self { name, holder, token, expires, clock: SessionToken::default(), writes_may_be_missing: true }
     }
 }

@@ -125,8 +125,13 @@ pub fn split_host(text: &str) -> Option<(&str, Option<u16>)> {
 impl ServiceSpec {
     /// A service with this check, and the defaults for everything else.
     pub fn new(check: Check) -> Self {
-        let (interval_ms, failures, backoff_ms_max) = (interval_ms(), failures(), backoff_ms_max());
-        let (owner, standbys, timeout_ms, recover) = (None, None, None, None);
+        let interval_ms = interval_ms();
+        let failures = failures();
+        let backoff_ms_max = backoff_ms_max();
+        let owner = None;
+        let standbys = None;
+        let timeout_ms = None;
+        let recover = None;
         Self { check, owner, standbys, interval_ms, timeout_ms, failures, backoff_ms_max, recover }
     }
 

@@ -119,7 +119,8 @@ impl FromStr for Selector {
         let mut labels = BTreeMap::new();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
             let (label, value) = pair.split_once('=').ok_or_else(|| error(pair))?;
-            let (label, value) = (label.trim().to_owned(), value.trim().to_owned());
+            let label = label.trim().to_owned();
+            let value = value.trim().to_owned();
             if labels.get(&label).is_some_and(|other| *other != value) {
                 return Err(error(text));
             }

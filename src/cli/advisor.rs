@@ -95,7 +95,8 @@ fn shown(status: &Advisor) -> Block {
 
 fn model(model: &AdvisorModel) -> String {
     let AdvisorModel { version, by, learned_from, decisions, strategies, .. } = model;
-    let (by, names) = (word(by), strategies.join(", "));
+    let by = word(by);
+    let names = strategies.join(", ");
     format!("model {version} by {by}, learned from {learned_from} of {decisions} decisions: {names}")
 }
 
@@ -105,7 +106,8 @@ fn rated(when: &str, how: &str, few: &str, rated: Option<&AdvisorRating>) -> Str
     };
     let percent = |share: f64| format!("{:.1} %", share * 100.0);
     let right = accuracy.map_or_else(|| "-".to_owned(), percent);
-    let (decisions, answered) = (evaluation.decisions, percent(*coverage));
+    let decisions = evaluation.decisions;
+    let answered = percent(*coverage);
     let plain = evaluation.accuracy_by_frequency().map(percent);
     let plain = plain.map(|share| format!("; always taking the most frequent choice: {share}")).unwrap_or_default();
     format!("{when}: {decisions} decisions, {answered} answered, {right} of these right{plain} ({how})")

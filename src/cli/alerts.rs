@@ -74,7 +74,9 @@ fn paragraph(alert: &AlertView) -> String {
     let subject = if alert.subject.is_empty() { String::new() } else { format!(" {}", word(&alert.subject)) };
     let ended = alert.resolved_at.map(|at| format!(", ended {} ago", ago(at))).unwrap_or_default();
     let head = format!("{} {}: {}{subject}", alert.state, alert.severity, word(&alert.kind));
-    let (text, advice, runbook) = (word(&alert.text), word(&alert.advice), word(&alert.runbook));
+    let text = word(&alert.text);
+    let advice = word(&alert.advice);
+    let runbook = word(&alert.runbook);
     format!("\n{head}, began {} ago{ended}\n  {text}\n  advice: {advice}\n  runbook: {runbook}", ago(alert.at))
 }
 

@@ -172,7 +172,9 @@ pub async fn audit(RemoteArgs { api, command }: RemoteArgs<AuditCommand>, output
             let mut table = Table::new(["INDEX", "RESTORE AT", "BEFORE", "DOCUMENT", "BY", "CLOCK"]);
             for point in api.client()?.audit().rollback_points(limit.clamp(1, PAGE)).await?.items {
                 let Summary { index, before, document, actor, exact, .. } = &point.summary;
-                let (index, at, document) = (index.to_string(), point.restore_at.to_string(), document.as_deref());
+                let index = index.to_string();
+                let at = point.restore_at.to_string();
+                let document = document.as_deref();
                 let clock = if *exact { "exact" } else { "time only" };
                 let cells = [&index, &at, before.as_str(), document.unwrap_or_default(), actor, clock];
                 output.row(&mut table, &point, cells)?;
@@ -212,7 +214,8 @@ async fn tail(client: &Client, lines: u64, once: bool, output: Output) -> Result
 }
 
 async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Output) -> Result<(), Error> {
-    let (mut table, mut is_empty) = (Table::new(["INDEX", "TIME", "KIND", "EVENT"]).wrap(&[3]), left > 0);
+    let mut table = Table::new(["INDEX", "TIME", "KIND", "EVENT"]).wrap(&[3]);
+    let mut is_empty = left > 0;
     while left > 0 {
         asked.limit = Some(left.min(PAGE));
         let page = client.audit().list(&asked).await?;
@@ -263,7 +266,8 @@ fn show_patterns(patterns: &Patterns, output: Output) -> Result<(), Error> {
         return output.compact(patterns);
     }
     let Patterns { records, detected, resolved, manual_share, .. } = patterns;
-    let (records, detected) = (many(*records, "record"), many(*detected, "conflict"));
+    let records = many(*records, "record");
+    let detected = many(*detected, "conflict");
     let share = manual_share * 100.0;
     output.line(format!("{records}: {detected} detected, {resolved} resolved, {share:.0}% of them by a person"))?;
     let mut table = Table::new(["PATTERN", "WHAT", "FIELD", "COUNT"]).wrap(&[1]);

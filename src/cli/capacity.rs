@@ -103,7 +103,8 @@ pub async fn capacity(RemoteArgs { api, command }: RemoteArgs<CapacityCommand>, 
         }
         CapacityCommand::Reclaim { worker, replica } => {
             output.answer(capacity.reclaim(&worker, replica).await?, |reclaimed| {
-                let (freed, settled) = (list_of(&reclaimed.freed), reclaimed.settled.len());
+                let freed = list_of(&reclaimed.freed);
+                let settled = reclaimed.settled.len();
                 format!("freed {freed} on {worker}; kept {settled} reservations")
             })
         }

@@ -155,7 +155,8 @@ pub async fn checkpoint(
         CheckpointCommand::Diff { from, to, prefix, key } => {
             let key = key.read()?;
             let key = key.as_deref();
-            let (from, to) = (Contents::of(load(&api, &from, key).await?), Contents::of(load(&api, &to, key).await?));
+            let from = Contents::of(load(&api, &from, key).await?);
+            let to = Contents::of(load(&api, &to, key).await?);
             diff(&from, &to, &NamePattern::new(&prefix.unwrap_or_default()), output)
         }
         CheckpointCommand::Rm(args) => forget(&api, args, output).await,
@@ -206,8 +207,11 @@ async fn list(api: &ApiArg, location: Option<String>, key: &KeyArg, output: Outp
         .if_empty("no checkpoints");
     let add = |view: CheckpointView| {
         let kind = if view.parent.is_some() { "incremental" } else { "full" };
-        let (at, cluster, documents) = (time(&view), format!("{:.6}", view.cluster), view.documents.to_string());
-        let (size, note) = (bytes(view.bytes), notes(&view).join("; "));
+        let at = time(&view);
+        let cluster = format!("{:.6}", view.cluster);
+        let documents = view.documents.to_string();
+        let size = bytes(view.bytes);
+        let note = notes(&view).join("; ");
         let cells: [&str; 8] = match &view.unreadable {
             Some(reason) => [&view.id, "", "", "", "unreadable", "", &size, reason],
             None => [&view.id, &at, &cluster, &view.node, kind, &documents, &size, &note],
@@ -243,7 +247,8 @@ fn show(view: &CheckpointView, output: Output) -> Result<(), Error> {
 }
 
 fn diff(from: &Contents, to: &Contents, names: &NamePattern, output: Output) -> Result<(), Error> {
-    let (mut from, mut to) = (from.documents(names.start()).peekable(), to.documents(names.start()).peekable());
+    let mut from = from.documents(names.start()).peekable();
+    let mut to = to.documents(names.start()).peekable();
     while let Some(name) = from.peek().into_iter().chain(to.peek()).map(|(name, _)| name).min().cloned() {
         let [before, after] = [&mut from, &mut to].map(|side| Some(side.next_if(|(next, _)| *next == name)?.1));
         if names.matches(&name) && !is_internal(&name) {
@@ -264,7 +269,8 @@ async fn forget(api: &ApiArg, args: ForgetArgs, output: Output) -> Result<(), Er
 }
 
 async fn export(api: &ApiArg, named: &Named, path: &Path, output: Output) -> Result<(), Error> {
-    let (checkpoint, key) = (&named.checkpoint, named.key.read()?);
+    let checkpoint = &named.checkpoint;
+    let key = named.key.read()?;
     let mut file = NewFile::create(path, key.as_deref())?;
     if is_id(checkpoint) {
         api.client()?.checkpoints().export(checkpoint, |piece| file.write(piece)).await?;

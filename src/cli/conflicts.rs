@@ -171,7 +171,8 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
                 output.say("the node is still checking for conflicts, so values may be missing: ask again later");
             }
             for item in ledger.items {
-                let (value, now) = (brief(&item.value), brief(&item.now));
+                let value = brief(&item.value);
+                let now = brief(&item.now);
                 let cells = [&item.document, &item.field, &value, &item.rule, &item.outcome, &now, &item.dot];
                 output.row(&mut table, &item, cells)?;
             }

@@ -47,7 +47,8 @@ pub async fn run(
     let mut ready = Some(ready);
     loop {
         let at_first = |line: &Ready, node: &Node| ready.take().into_iter().for_each(|ready| ready(line, node));
-        let (once, bound) = (config.clone(), &mut config.settings.api);
+        let once = config.clone();
+        let bound = &mut config.settings.api;
         let run = run_once(once, &encryption_key, restore.take(), short_retentions, at_first, orders.clone(), bound);
         match Box::pin(run).await {
             Err(RunError::Forgotten) => {}
@@ -100,7 +101,8 @@ async fn run_once(
         );
     }
     let options = options.with_names_of(&node, address);
-    let (api, announced) = (options.url(address), options.clone());
+    let api = options.url(address);
+    let announced = options.clone();
     node.cluster().announce(move || announced.url(address));
     if let Some(error) = node.cluster().admission(REFUSAL_WAIT).await {
         node.shutdown().await;
@@ -220,7 +222,8 @@ fn raise_descriptor_limit() {
 /// a restart. `started` contains the settings from the start of the node.
 fn reload(node: &Node, started: &NodeSettings, new: &NodeSettings) {
     let setup = new.setup();
-    let (mut taken, mut waiting) = (vec!["log"], changed(started, new));
+    let mut taken = vec!["log"];
+    let mut waiting = changed(started, new);
     match setup.allowed().map(|nodes| node.cluster().set_allowed(nodes)) {
         Some(true) => taken.push("allow"),
         None if started.allow.is_empty() => {}
@@ -246,7 +249,8 @@ fn reload(node: &Node, started: &NodeSettings, new: &NodeSettings) {
 /// Returns the keys of the settings that have changed and need a restart.
 fn changed(started: &NodeSettings, new: &NodeSettings) -> Vec<String> {
     let values = |settings: &NodeSettings| serde_json::to_value(settings).unwrap_or_default();
-    let (started, new) = (values(started), values(new));
+    let started = values(started);
+    let new = values(new);
     let fixed = keys().filter(|key| !["log", "allow", "alerts_file"].contains(key) && !CHECK_KEYS.contains(key));
     fixed.filter(|key| started[key] != new[key]).map(str::to_owned).collect()
 }

@@ -33,7 +33,8 @@ pub async fn drain(DrainArgs { id, mut wait }: DrainArgs, client: &Client, outpu
     let id = id.ok_or_else(|| Error::Usage("name the worker, as in `folkmoot worker drain w1 --wait`".to_owned()))?;
     let limit = wait.clone().flatten().map(|text| text.parse::<Millis>()).transpose().map_err(Error::Usage)?;
     let end = Deadline::after(limit.map_or(Duration::MAX, |limit| Duration::from_millis(limit.0)));
-    let (nodes, id) = (client.failover(), id.as_str());
+    let nodes = client.failover();
+    let id = id.as_str();
     let receipt = match limit {
         Some(_) => nodes.within(end, |client: Client| async move { client.workers().drain(id).await }).await?,
         None => client.workers().drain(id).await?,
@@ -52,7 +53,8 @@ async fn wait_until_idle(
     end: Deadline,
     output: Output,
 ) -> Result<(), Error> {
-    let (mut said, mut was_idle) = (String::new(), false);
+    let mut said = String::new();
+    let mut was_idle = false;
     loop {
         let look = nodes.within(end, |client: Client| async move { client.workers().work(id).await });
         let obstacle = match look.await {
@@ -81,7 +83,8 @@ async fn wait_until_idle(
 
 /// The reason why the drain is not complete.
 fn obstacle(id: &str, work: &WorkerWork) -> Option<String> {
-    let (tasks, vms) = (many(work.tasks, "task"), many(work.vms, "VM"));
+    let tasks = many(work.tasks, "task");
+    let vms = many(work.vms, "VM");
     match work {
         WorkerWork { stale: true, .. } => Some("the node reaches no quorum, or is catching up".to_owned()),
         WorkerWork { tasks: 0, vms: 0, .. } => None,

@@ -147,11 +147,13 @@ pub struct ChangeKeyArgs {
 }
 
 pub fn change_key(args: &ChangeKeyArgs, output: Output) -> Result<(), Error> {
-    let (settings, file) = (args.settings.load()?.settings, key_path(&args.new_file).map_err(Error::Usage)?);
+    let settings = args.settings.load()?.settings;
+    let file = key_path(&args.new_file).map_err(Error::Usage)?;
     let dir = &settings.data_dir;
     refuse_inside(dir, &file)?;
     let missing = || Error::Usage(format!("give the current key with --encryption-key-file or ${KEY_VARIABLE}"));
-    let (old, new) = (node_key(&settings)?.ok_or_else(missing)?, read_file(&file)?);
+    let old = node_key(&settings)?.ok_or_else(missing)?;
+    let new = read_file(&file)?;
     DataDir::change_key(dir, &Cipher::new(&old), &Cipher::new(&new)).map_err(RunError::from)?;
     output.say(format!(
         "{} now needs the key in {}. Keep the old key to restore earlier checkpoints",

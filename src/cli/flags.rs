@@ -12,7 +12,8 @@ pub const CONNECTION: [&str; 3] = ["--api", "--connect-file", "--ca-file"];
 /// Moves `--json` and the connection flags behind the names of the command and its subcommands.
 pub fn move_behind_command(mut command: &Command, arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut rest = arguments.peekable();
-    let (mut names, mut flags) = (Vec::from_iter(rest.next()), Vec::new());
+    let mut names = Vec::from_iter(rest.next());
+    let mut flags = Vec::new();
     while let Some(next) = rest.peek().map(|next| next.to_string_lossy().into_owned()) {
         if let Some(subcommand) = command.find_subcommand(&next) {
             command = subcommand;

@@ -66,7 +66,8 @@ pub async fn history(args: HistoryArgs, output: Output) -> Result<(), Error> {
         Some(HistoryCommand::Audit(args)) => return audit::audit(*args, output).await,
         None => args.address.as_ref().ok_or_else(|| Error::Usage("name a document, as in vms/vm-1".to_owned()))?,
     };
-    let (client, mut left) = (args.api.client()?, args.limit.unwrap_or(u64::MAX));
+    let client = args.api.client()?;
+    let mut left = args.limit.unwrap_or(u64::MAX);
     let mut page = client.history().versions(address, args.before, left.min(PAGE)).await?;
     Warnings::new(output).say(&page.coverage);
     if let Some(from) = page.coverage.complete_from.filter(|from| *from != Time::default()) {
@@ -118,7 +119,9 @@ pub struct DiffArgs {
 }
 
 async fn diff(DiffArgs { documents, mut from, mut to, api }: DiffArgs, output: Output) -> Result<(), Error> {
-    let (client, mut after, mut warnings) = (api.client()?, None, Warnings::new(output));
+    let client = api.client()?;
+    let mut after = None;
+    let mut warnings = Warnings::new(output);
     let mut is_empty = true;
     loop {
         let page = client.history().diff(&documents, &from, &to, after).await?;
@@ -127,7 +130,8 @@ async fn diff(DiffArgs { documents, mut from, mut to, api }: DiffArgs, output: O
             coverage.pin(time);
         }
         print_diffs(&page.items, output)?;
-        (after, is_empty) = (page.next, is_empty && page.items.is_empty());
+        after = page.next;
+        is_empty = is_empty && page.items.is_empty();
         if after.is_none() {
             break;
         }
@@ -215,7 +219,9 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
     Warnings::new(output).say_of_restore(&report);
     say_left_alone(&report.left_alone, report.left_alone_count, output);
     report.coverage.pin(&mut request.at);
-    let (created, changed, deleted) = (report.created, report.changed, report.deleted);
+    let created = report.created;
+    let changed = report.changed;
+    let deleted = report.deleted;
     let mut text = format!("restored to {}: {created} created, {changed} changed, {deleted} deleted", request.at);
     if let Some(undo_at) = report.undo_at.filter(|_| created + changed + deleted > 0) {
         let api: String = api.flags().map(|(flag, value)| format!(" {flag} {}", quoted(&value))).collect();
@@ -242,8 +248,11 @@ fn check_none_partial(listed: &[LeftAlone]) -> Result<(), Error> {
 }
 
 async fn preview(mut request: RestoreRequest, api: &ApiArg, output: Output) -> Result<(), Error> {
-    let (client, mut warnings) = (api.client()?, Warnings::new(output));
-    let (mut created, mut changed, mut deleted) = (0u64, 0u64, 0u64);
+    let client = api.client()?;
+    let mut warnings = Warnings::new(output);
+    let mut created = 0u64;
+    let mut changed = 0u64;
+    let mut deleted = 0u64;
     loop {
         let page = client.history().restore(&request).await?;
         warnings.say_of_restore(&page);

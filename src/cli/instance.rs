@@ -40,7 +40,8 @@ pub async fn read(client: &Client, query: InstanceQuery) -> Result<(Vec<Instance
     let mut query = InstanceQuery { limit: Some(PAGE), ..query };
     let mut all = client.instances().list(&query).await?;
     while all.next.is_some() {
-        (query.after, query.index) = (all.next, None);
+        query.after = all.next;
+        query.index = None;
         let page = client.instances().list(&query).await?;
         all.items.extend(page.items);
         all.next = page.next;
@@ -62,7 +63,8 @@ pub async fn watch(client: &Client, mut query: InstanceQuery, output: Output) ->
             true => output.compact(&instances)?,
             false => print(&instances, output).and_then(|()| output.line(""))?,
         }
-        (shown, query.index) = (Some(instances), Some(index));
+        shown = Some(instances);
+        query.index = Some(index);
         tokio::time::sleep(WATCH_PAUSE).await;
     }
 }
@@ -71,8 +73,9 @@ pub fn print(instances: &[InstanceStatus], output: Output) -> Result<(), Error> 
     let mut table = Table::new(["SERVICE", "NODE", "ID", "ENDPOINT", "AVAILABLE", "HEALTH", "TAGS"]).wrap(&[5, 6]);
     for status in instances {
         let Instance { service, node, id, spec, .. } = &status.instance;
-        let (available, health, tags) =
-            (if status.available { "yes" } else { "no" }, health(status), spec.tags.join(" "));
+        let available = if status.available { "yes" } else { "no" };
+        let health = health(status);
+        let tags = spec.tags.join(" ");
         output.row(&mut table, status, [service.as_str(), node, id, &status.endpoint, available, &health, &tags])?;
     }
     output.table(table.if_empty("there are no such instances"))

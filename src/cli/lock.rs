@@ -98,10 +98,13 @@ pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: 
         }
         LockCommand::Show(Id { id }) => output.rows(table(), &[locks.get(&id).await?], cells),
         LockCommand::Ls => {
-            let (mut table, mut is_voter, mut is_stale) = (table(), true, false);
+            let mut table = table();
+            let mut is_voter = true;
+            let mut is_stale = false;
             let page = async |after| {
                 let page = locks.list(after).await?;
-                (is_voter, is_stale) = (page.is_voter, page.stale);
+                is_voter = page.is_voter;
+                is_stale = page.stale;
                 Ok(Page { items: page.items, next: page.next })
             };
             each(page, |lock: Lock| output.row(&mut table, &lock, cells(&lock))).await?;
@@ -130,7 +133,8 @@ fn table() -> Table {
 fn cells(lock: &Lock) -> [String; 6] {
     let holder = lock.holder.as_deref().unwrap_or("nobody");
     let lease = lock.lease_ms.map(|ms| Millis(ms).to_string()).unwrap_or_default();
-    let (token, waiting) = (lock.token.to_string(), lock.waiting.len().to_string());
+    let token = lock.token.to_string();
+    let waiting = lock.waiting.len().to_string();
     [&lock.name, holder, &token, &lease, &waiting, shared_args::lease(lock.lease)].map(str::to_owned)
 }
 

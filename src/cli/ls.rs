@@ -78,7 +78,8 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
     let search = Search { filter, sort, select, count_by, explain };
     let mut is_empty = after.is_none() && limit != Some(0);
     let mut pages = client.documents().list(&collection, prefix.clone()).search(search).after(after).at(at);
-    let (mut warnings, mut all) = (Warnings::new(output), Findings::default());
+    let mut warnings = Warnings::new(output);
+    let mut all = Findings::default();
     let mut left = limit.unwrap_or(u64::MAX);
     while left > 0 {
         let Some(documents) = pages.next(&client, left).await? else { break };

@@ -91,14 +91,16 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
     };
     match command {
         MembersCommand::Ls => {
-            let (view, voters) = (client.cluster_view().await?, client.members().voters().await?);
+            let view = client.cluster_view().await?;
+            let voters = client.members().voters().await?;
             let mut members: Vec<_> = view.members.iter().map(|member| Member::new(member, &voters)).collect();
             members.sort_by_key(|member| &member.view.name);
             let table = Table::new(["NAME", "NODE", "STATE", "VOTER", "API", "ADDRESSES"]).wrap(&[5]);
             output.rows(table, &members, Member::cells)
         }
         MembersCommand::Show { member } => {
-            let (view, voters) = (client.cluster_view().await?, client.members().voters().await?);
+            let view = client.cluster_view().await?;
+            let voters = client.members().voters().await?;
             output.pretty(&Member::new(named(&view, &member)?, &voters))
         }
         MembersCommand::Rm { member, yes, keep_key, force } => {
@@ -168,7 +170,8 @@ impl<'a> Member<'a> {
 fn peer_cells(peer: &PeerView) -> [String; 7] {
     let link = peer.relay.as_ref().map_or_else(|| peer.link.clone(), |relay| format!("through {relay}"));
     let link = if peer.blocked { "blocked" } else { &link };
-    let (inward, outward) = (bytes(peer.bytes_in), bytes(peer.bytes_out));
+    let inward = bytes(peer.bytes_in);
+    let outward = bytes(peer.bytes_out);
     let error = peer.last_error.as_deref().unwrap_or_default();
     [&peer.name, short(&peer.node), link, &inward, &outward, &address_list(&peer.addresses), error].map(str::to_owned)
 }
@@ -247,7 +250,8 @@ async fn leave(args: LeaveArgs, client: &Client, output: Output) -> Result<(), E
         output.say(format!("warning: no other member remains to save the data of {}. Keep its disk", view.name));
     }
     if !args.yes {
-        let (name, id) = (&view.name, short(&view.node));
+        let name = &view.name;
+        let id = short(&view.node);
         return Err(Error::Usage(format!(
             "this would remove {name} ({id}) from its cluster permanently; to do it, add --yes"
         )));

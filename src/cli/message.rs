@@ -134,7 +134,9 @@ pub async fn message(RemoteArgs { api, command }: RemoteArgs<MessageCommand>, ou
     match command {
         MessageCommand::Send { to, body, from, priority, ttl, id, task, key } => {
             let body = if body == "-" { input::stdin()?.trim_end_matches('\n').to_owned() } else { body };
-            let (body, priority, ttl_ms) = (input::value(&body)?, Some(priority), ttl.map(|ttl| ttl.0));
+            let body = input::value(&body)?;
+            let priority = Some(priority);
+            let ttl_ms = ttl.map(|ttl| ttl.0);
             let message = NewMessage { to, body, from, priority, ttl_ms, id, task };
             let sent = client.with_idempotency_key(key.idempotency_key).messages().send(&message).await?;
             say_if_mistyped(&message.to, output);
@@ -272,7 +274,8 @@ fn show(item: &InboxItem, output: Output) -> Result<(), Error> {
             output.line(format!("{priority}\t{}\t{}\t{}{kind}", word(from), word(to), word(&text(message))))
         }
         InboxItem::Dropped(dropped) => {
-            let (to, priority) = (word(&dropped.to), dropped.priority);
+            let to = word(&dropped.to);
+            let priority = dropped.priority;
             output.say(format!("warning: the mailbox {to} was full, and dropped {priority} messages that you missed"));
             Ok(())
         }
@@ -293,7 +296,8 @@ fn summary(kind: &str, body: &Value) -> Option<String> {
     match kind {
         "knowledge" => body["content"].as_str().map(str::to_owned),
         "contradiction" => {
-            let (first, second) = (body["items"].get(0)?, body["items"].get(1)?);
+            let first = body["items"].get(0)?;
+            let second = body["items"].get(1)?;
             Some(format!("{} contradicts {}", statement(first), statement(second)))
         }
         "conflict" => {
@@ -307,7 +311,9 @@ fn summary(kind: &str, body: &Value) -> Option<String> {
                     parts.collect::<Vec<_>>().join(": ")
                 }
             };
-            let (document, status, id) = (body["document"].as_str()?, word_of(&body["status"]), word_of(&body["id"]));
+            let document = body["document"].as_str()?;
+            let status = word_of(&body["status"]);
+            let id = word_of(&body["id"]);
             let overdue = if body["overdue"] == true { ", overdue" } else { "" };
             Some(format!("{document}: {what} ({status}{overdue}). See `folkmoot conflicts show {id}`"))
         }

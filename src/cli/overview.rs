@@ -20,7 +20,8 @@ const GROUPS: [(&str, &[&str]); 9] = [
 /// Builds the help template. It is needed because clap cannot group commands.
 pub fn template<C: Subcommand>() -> String {
     let program = C::augment_subcommands(Command::new("folkmoot"));
-    let (heading, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
+    let heading = program.get_styles().get_header();
+    let literal = program.get_styles().get_literal();
     let mut groups = String::new();
     for (title, names) in GROUPS {
         groups += &format!("{heading}{title}:{heading:#}\n");

@@ -107,7 +107,8 @@ async fn resolve(client: &Client, id: &str, request: &PartitionResolution, outpu
 
 fn resolved_line(conflict: &ResolvedClash) -> String {
     let text = |value: &Option<Value>| value.as_ref().map_or_else(|| "(deleted)".to_owned(), Value::to_string);
-    let (before, after) = (text(&conflict.before), text(&conflict.after));
+    let before = text(&conflict.before);
+    let after = text(&conflict.after);
     let side = conflict.side.unwrap_or_default();
     let result = match conflict.outcome {
         ClashOutcome::Resolved if before == after => format!("keeps {after} (side {side})"),
@@ -130,7 +131,8 @@ fn cells(partition: &PartitionSummary) -> [String; 7] {
 fn describe(partition: &Partition) -> Block {
     let named = |id: &String| word(partition.names.get(id).unwrap_or(id)).into_owned();
     let all = |ids: &[String]| ids.iter().map(named).collect::<Vec<_>>().join(", ");
-    let (from, until) = (date(partition.from_ms), date(partition.until_ms));
+    let from = date(partition.from_ms);
+    let until = date(partition.until_ms);
     let lasts = lasted(partition.from_ms, partition.until_ms);
     let mut lines = vec![format!("partition {}\nfrom {from} until {until} UTC, {lasts}", word(&partition.id))];
     for (n, side) in partition.sides.iter().enumerate() {
@@ -145,7 +147,8 @@ fn describe(partition: &Partition) -> Block {
     lines.extend(partition.silent.iter().map(|id| format!("{} has not sent its report yet", named(id))));
     lines.extend(partition.away.iter().map(|id| format!("{} was still unreachable", named(id))));
     lines.extend(partition.one_way.iter().map(|pair| {
-        let (node, other) = (named(&pair.node), named(&pair.could_not_reach));
+        let node = named(&pair.node);
+        let other = named(&pair.could_not_reach);
         format!("{node} could not reach {other}, but {other} could reach {node}")
     }));
     lines.extend(
@@ -188,7 +191,9 @@ fn conflict_line(PartitionConflict { id, document, field, status, by, policy, va
         text.as_ref().map(|text| format!("{before}{}", word(text))).unwrap_or_default()
     };
     let status = if status == "written_since" { "ended by an ordinary write" } else { status };
-    let (field, by, policy) = (part(" ", field), part(" by ", by), part(", under ", policy));
+    let field = part(" ", field);
+    let by = part(" by ", by);
+    let policy = part(", under ", policy);
     let value = value.as_ref().map(|value| format!(": {value}")).unwrap_or_default();
     format!("{}{field}: {}{by}{policy}{value}  [{}]", word(document), word(status), word(id))
 }

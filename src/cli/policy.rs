@@ -91,7 +91,8 @@ pub async fn policy(RemoteArgs { api, command }: RemoteArgs<PolicyCommand>, outp
         }
         PolicyCommand::Show(PolicyName { name }) => output.pretty(&api.client()?.policies().get(name.id()).await?),
         PolicyCommand::Put { policy: PolicyName { name }, file, force } => {
-            let (client, policy) = (api.client()?, read(&file)?);
+            let client = api.client()?;
+            let policy = read(&file)?;
             let receipt = match force {
                 true => client.policies().force(name.id(), &policy).await?,
                 false => client.policies().set(name.id(), &policy).await?,
@@ -105,7 +106,8 @@ pub async fn policy(RemoteArgs { api, command }: RemoteArgs<PolicyCommand>, outp
         }
         PolicyCommand::Test { policy, cases } => api.refuse_flags().and_then(|()| test(&policy, &cases, output)),
         PolicyCommand::Preview { file } => {
-            let (client, policy) = (api.client()?, read(&file)?);
+            let client = api.client()?;
+            let policy = read(&file)?;
             preview(&client, &policy, output).await
         }
     }
@@ -118,10 +120,12 @@ async fn preview(client: &Client, policy: &Policy, output: Output) -> Result<(),
         let value = conflict.value.as_ref().unwrap_or(&Value::Null);
         format!("{value} by {} ({}{rule})", conflict.resolver.as_deref().unwrap_or_default(), conflict.status)
     };
-    let (mut count, mut of) = (0, 0);
+    let mut count = 0;
+    let mut of = 0;
     let page = async |after| {
         let page = client.policies().preview(policy, after).await?;
-        (count, of) = (page.count, page.of);
+        count = page.count;
+        of = page.of;
         Ok(Page { items: page.changed, next: page.next })
     };
     let show = |change: PolicyChange| {

@@ -66,12 +66,14 @@ pub struct Decision {
 }
 
 pub async fn replica(command: ReplicaCommand, client: Client, output: Output) -> Result<(), Error> {
-    let (replicas, by) = (client.replicas(), actor_name(None));
+    let replicas = client.replicas();
+    let by = actor_name(None);
     let replica = match command {
         ReplicaCommand::Ls { of } => {
             let mut table = Table::new(["ID", "NODE", "CURRENT", "SEQ", "FENCE", "QUARANTINED"]);
             let show = |replica: Replica| {
-                let (seq, batches) = (replica.seq.to_string(), replica.aside.batches.to_string());
+                let seq = replica.seq.to_string();
+                let batches = replica.aside.batches.to_string();
                 let fence = replica.fence.as_ref().map(fence).unwrap_or_default();
                 let mark = if replica.current { "yes" } else { "" };
                 output.row(&mut table, &replica, [&replica.id, called(&replica), mark, &seq, &fence, &batches])

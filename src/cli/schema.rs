@@ -94,7 +94,8 @@ pub async fn schema(RemoteArgs { api, command }: RemoteArgs<SchemaCommand>, outp
             show(api.client()?.schemas().get(&collection).await?, output)
         }
         SchemaCommand::Put { schema: file, force } => {
-            let (definition, client) = (file.read()?.to_json(), api.client()?);
+            let definition = file.read()?.to_json();
+            let client = api.client()?;
             let receipt = match force {
                 true => client.schemas().force(&file.collection, &definition).await?,
                 false => client.schemas().set(&file.collection, &definition).await?,
@@ -194,12 +195,15 @@ async fn check_documents(client: &Client, collection: &str, schema: Schema, outp
     // The documents do not show a new name or a new default yet.
     let is_new = |name: &str| schema.default_of(name).is_some() || schema.names(name).nth(1).is_some();
     unused.retain(|path| !path.field().is_some_and(is_new));
-    let (trial, mut all, mut misfitting) = (Trial::new(collection, schema), 0_u64, 0_u64);
+    let trial = Trial::new(collection, schema);
+    let mut all = 0_u64;
+    let mut misfitting = 0_u64;
     let mut check = |document: Document| {
         let name = format!("{collection}/{}", document.id);
         unused.retain(|path| path.read(&(collection, &*document.id, &document.fields)).is_null());
         let misfits = trial.misfits(&name, document.fields);
-        (all, misfitting) = (all + 1, misfitting + u64::from(!misfits.is_empty()));
+        all = all + 1;
+        misfitting = misfitting + u64::from(!misfits.is_empty());
         misfits.iter().try_for_each(|misfit| {
             let line = || format!("{}\t{}", word(&name), word(misfit));
             output.either(&json!({ "document": name, "misfit": misfit }), line)

@@ -42,7 +42,8 @@ fn read_private(path: &Path, what: &str) -> Result<Zeroizing<String>, RunError> 
 pub fn move_to_variable(key: &str, values: &[String]) -> std::io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
-    let (kept, variable) = (without_flag(key, arguments), format!("FOLKMOOT_{}", key.to_uppercase()));
+    let kept = without_flag(key, arguments);
+    let variable = format!("FOLKMOOT_{}", key.to_uppercase());
     // Otherwise the new program would assume that its parent has turned huge pages off.
     huge_pages::resume();
     match std::env::current_exe() {
@@ -52,7 +53,9 @@ pub fn move_to_variable(key: &str, values: &[String]) -> std::io::Error {
 }
 
 fn without_flag(name: &str, mut arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
-    let (mut kept, flag, with_value) = (Vec::new(), format!("--{name}"), format!("--{name}="));
+    let mut kept = Vec::new();
+    let flag = format!("--{name}");
+    let with_value = format!("--{name}=");
     while let Some(argument) = arguments.next() {
         if argument == *flag {
             arguments.next();

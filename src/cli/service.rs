@@ -307,7 +307,8 @@ fn print(services: &[ServiceStatus], output: Output) -> Result<(), Error> {
     let mut table = Table::new(["SERVICE", "AVAILABLE", "HEALTH", "BREAKER", "LAST CHECK"]).wrap(&[4]);
     for status in services {
         let Service { name, breaker, last_check, .. } = &status.service;
-        let (available, last) = (yes_or_no(status.available), last(last_check.as_ref()));
+        let available = yes_or_no(status.available);
+        let last = last(last_check.as_ref());
         output.row(
             &mut table,
             status,
@@ -360,7 +361,8 @@ async fn events(client: &Client, choice: &InstanceChoice, output: Output) -> Res
     let mut table = Table::new(["TIME", "NODE", "ID", "EVENT", "DETAIL"]).wrap(&[4]);
     for it in instances.iter().map(|it| &it.instance).filter(|it| choice.matches(it)) {
         for event in client.instances().events(&it.service, &it.id, Some(&it.node)).await?.items {
-            let ([time, node, kind, detail], mut line) = (event_cells(&event), serde_json::json!(event));
+            let [time, node, kind, detail] = event_cells(&event);
+            let mut line = serde_json::json!(event);
             line["id"] = it.id.as_str().into();
             output.row(&mut table, &line, [time, node, it.id.clone(), kind, detail])?;
         }

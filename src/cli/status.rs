@@ -86,7 +86,8 @@ fn progress(catch_up: &CatchUpView) -> String {
         return format!("catching up from {}: {received} so far", word(from));
     };
     let total = catch_up.received_bytes.saturating_add(left_bytes).max(1);
-    let (percent, left) = (catch_up.received_bytes * 100 / total, span(left_ms.div_ceil(1_000)));
+    let percent = catch_up.received_bytes * 100 / total;
+    let left = span(left_ms.div_ceil(1_000));
     format!("catching up from {}: {received} of about {} ({percent} %), about {left} left", word(from), bytes(total))
 }
 
@@ -114,7 +115,8 @@ fn members(members: &[MemberView]) -> Table {
             (_, 0) => String::from("all"),
             (_, lacks) => format!("{} of {}", member.has_of_us, member.has_of_us + lacks),
         };
-        let (name, node) = (member.name.clone(), short(&member.node).to_owned());
+        let name = member.name.clone();
+        let node = short(&member.node).to_owned();
         let state = state_word(&member.state).to_owned();
         table.add_row([name, node, state, has, member.api.clone(), member_addresses(member)]);
     }

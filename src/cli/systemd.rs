@@ -54,7 +54,9 @@ impl Reporter {
 async fn report(node: Node) {
     let watchdog = sd_notify::watchdog_enabled();
     let pause_max = watchdog.map_or(REPORT_EVERY_MAX, |limit| (limit / 3).clamp(REPORT_EVERY, REPORT_EVERY_MAX));
-    let (has_watchdog, mut pause, mut last) = (watchdog.is_some(), REPORT_EVERY, String::new());
+    let has_watchdog = watchdog.is_some();
+    let mut pause = REPORT_EVERY;
+    let mut last = String::new();
     loop {
         tokio::time::sleep(pause).await;
         let status = status(&node);

@@ -218,7 +218,8 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
 }
 
 async fn finished(client: &Client, id: &str, wait: Millis) -> Result<Task, Error> {
-    let (nodes, end) = (client.failover(), Deadline::after(Duration::from_millis(wait.0)));
+    let nodes = client.failover();
+    let end = Deadline::after(Duration::from_millis(wait.0));
     let ask = |client: Client, wait_ms| async move {
         client.tasks().finished(&AwaitedTasks { ids: vec![id.to_owned()], wait_ms }).await
     };
@@ -248,7 +249,8 @@ async fn finished(client: &Client, id: &str, wait: Millis) -> Result<Task, Error
 }
 
 fn cells(task: &Task) -> [String; 7] {
-    let (state, attempt) = (task.state.name(), format!("{}/{}", task.attempt, task.max_attempts));
+    let state = task.state.name();
+    let attempt = format!("{}/{}", task.attempt, task.max_attempts);
     let [worker, error] = [&task.worker, &task.error].map(|text| text.as_deref().unwrap_or_default());
     let note = match task.blocked_by.as_slice() {
         _ if task.cancel && !task.state.is_finished() => "being cancelled".to_owned(),

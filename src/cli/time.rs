@@ -104,7 +104,8 @@ mod tests {
     #[test]
     fn a_time_of_the_wall_clock_is_a_date_or_an_age() {
         assert_eq!(wall_ms("2023-11-14T22:13:20Z"), Ok(1_700_000_000_000));
-        let (hours, seconds) = (wall_ms("-2h").unwrap(), wall_ms("-5s").unwrap());
+        let hours = wall_ms("-2h").unwrap();
+        let seconds = wall_ms("-5s").unwrap();
         assert!((7_195_000..7_200_000).contains(&(seconds - hours)), "{hours} {seconds}");
         assert!(wall_ms("cp-1").unwrap_err().contains("only a time"));
     }

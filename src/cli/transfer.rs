@@ -76,7 +76,8 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
         true => schemas_first(args.collections),
         false => portable(super::read::collections(&client).await?.into_keys()),
     };
-    let (mut documents, mut too_long) = (0u64, 0u64);
+    let mut documents = 0u64;
+    let mut too_long = 0u64;
     for collection in collections {
         let before = documents;
         let mut pages = client.documents().list(&collection, None);
@@ -149,7 +150,8 @@ pub async fn import(args: ImportArgs, output: Output) -> Result<(), Error> {
     let mut summary = Summary::default();
     // A schema must be active before the documents of its collection are written.
     for of_schemas in [true, false] {
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut bytes = 0;
         lines.rewind()?;
         while let Some((number, text)) = lines.next()? {
             let is_empty = text.strip_prefix(json::BOM.as_bytes()).unwrap_or(&text).trim_ascii().is_empty();
@@ -384,7 +386,8 @@ mod tests {
     fn a_partly_written_document_is_not_called_unwritten() {
         let lines = [(1, parse(br#"{"collection":"c","id":"a","fields":{}}"#).unwrap())];
         let refusal = |partial| RefusedDocument { index: 0, document: "c/a".into(), cause: "why".into(), partial };
-        let (mut summary, refused) = (Summary::default(), vec![refusal(false), refusal(true)]);
+        let mut summary = Summary::default();
+        let refused = vec![refusal(false), refusal(true)];
         summary.take(&lines, Imported { documents: 0, refused, kept: Vec::new(), clock: String::new() });
         assert_eq!(summary.problems[0].0, "line 1: c/a was not written: why");
         assert_eq!(summary.problems[1].0, "line 1: why");

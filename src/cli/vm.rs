@@ -156,7 +156,8 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
     let vms = client.vms();
     match command {
         VmCommand::Create { id, cpus, memory_mb, disks, network, failover, key } => {
-            let (disks, network) = (disks.into_iter().collect(), input::fields(&network)?.into_iter().collect());
+            let disks = disks.into_iter().collect();
+            let network = input::fields(&network)?.into_iter().collect();
             let spec = VmSpec { cpus, memory_mb, disks, network, failover: failover.into() };
             let client = client.with_idempotency_key(key.idempotency_key);
             output.either(&client.vms().create(&id, &spec).await?, || format!("created VM {id}"))
@@ -265,7 +266,9 @@ fn supervised_token(vm: &Vm) -> Option<u64> {
 /// Waits until the supervisor has followed an order, or has lost its lease. Fails if the VM may still run, because the
 /// caller may want to use its disk.
 async fn await_stop(client: &Client, mut vm: Vm, output: Output) -> Result<Vm, Error> {
-    let (id, host, ordered) = (vm.id.clone(), vm.host.clone(), supervised_token(&vm));
+    let id = vm.id.clone();
+    let host = vm.host.clone();
+    let ordered = supervised_token(&vm);
     if ordered.is_some() {
         output.say(format!("waiting until the supervisor has stopped VM {id}"));
         // The supervisor reports the stop first, and then releases the VM.

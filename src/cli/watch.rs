@@ -58,7 +58,8 @@ pub async fn watch(args: WatchArgs, output: Output) -> Result<(), Error> {
     let mut watch = api.client()?.watch(WatchOptions { prefix, since, from, conflicts, filter });
     let tell =
         |error: &_, pause: Duration| output.say(format!("{error}; trying again in {:.1} s", pause.as_secs_f64()));
-    let (mut left, mut warnings) = (limit.unwrap_or(u64::MAX), Warnings::new(output));
+    let mut left = limit.unwrap_or(u64::MAX);
+    let mut warnings = Warnings::new(output);
     while left > 0 {
         let event = watch.next_or_retry(tell).await.map_err(|error| ended(error, is_filtered))?;
         if let Event::Replay(replay) = &event {

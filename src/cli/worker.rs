@@ -228,7 +228,8 @@ pub async fn worker(RemoteArgs { api, command }: RemoteArgs<WorkerCommand>, outp
             output.list(table, page, |_| false, cells).await
         }
         WorkerCommand::Assign { needs, labels, ranking, limit } => {
-            let (labels, by) = (labels.unwrap_or_default(), ranking.ranking());
+            let labels = labels.unwrap_or_default();
+            let by = ranking.ranking();
             let needs = WorkNeeds { needs: needs.named(output), labels, by, limit };
             let ranked = workers.assign(&needs).await?;
             match ranked.candidates.is_empty() {

@@ -48,7 +48,8 @@ impl Backlog {
         writes_max: usize,
     ) -> Result<oneshot::Receiver<WriteResult>, SessionError> {
         if size(&request) > BYTES_MAX {
-            let (size, max) = (size(&request), BYTES_MAX / 2);
+            let size = size(&request);
+            let max = BYTES_MAX / 2;
             let text = format!("this write has {size} bytes, and a node accepts at most {max}: split the data");
             return Err(SessionError::Invalid(text));
         }
@@ -59,7 +60,8 @@ impl Backlog {
             .clone()
             .rev()
             .filter(|(at, write)| at.0 == Reverse(Priority::Low) && !self.sent.contains(at) && !is_same(write));
-        let (mut displaced, mut bytes) = (Vec::new(), self.bytes + size(&request));
+        let mut displaced = Vec::new();
+        let mut bytes = self.bytes + size(&request);
         while self.len() - displaced.len() >= writes_max || bytes > BYTES_MAX {
             let (at, write) = spare.next().ok_or_else(full)?;
             bytes -= size(write);
@@ -71,7 +73,8 @@ impl Backlog {
         raised.into_iter().for_each(|at| self.raise(at, priority));
         let (result, pending) = oneshot::channel();
         self.writes.insert((Reverse(priority), self.added), (Arc::new(request), result));
-        (self.added, self.bytes) = (self.added + 1, bytes);
+        self.added = self.added + 1;
+        self.bytes = bytes;
         Ok(pending)
     }
 

@@ -98,7 +98,8 @@ impl Connection {
         if ["/v1/leave", "/v1/voters/recover"].contains(&path) {
             return Err(Error::Address("this request acts on one node: use a client with only its address".to_owned()));
         }
-        let (first, mut failures) = (self.current.load(Ordering::Relaxed), Vec::new());
+        let first = self.current.load(Ordering::Relaxed);
+        let mut failures = Vec::new();
         for index in (first..self.endpoints.len()).chain(0..first) {
             let endpoint = &self.endpoints[index];
             match self.execute(&endpoint.api, addressed(&request, endpoint, path)?).await {
@@ -177,7 +178,8 @@ fn addressed(request: &Request, endpoint: &Endpoint, path: &str) -> Result<Reque
 
 /// One error for all addresses. Prefers a node's refusal or a bad certificate, which say more than a failed connection.
 fn summary(failures: Vec<Error>) -> Error {
-    let (mut apis, mut causes) = (Vec::new(), Vec::new());
+    let mut apis = Vec::new();
+    let mut causes = Vec::new();
     for failure in failures {
         let Error::Unreachable { api, cause } = failure else { return failure };
         apis.push(api);
@@ -273,7 +275,8 @@ mod tests {
     #[tokio::test]
     async fn a_request_that_was_sent_does_not_go_to_the_next_address() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (cutting, (api, count)) = (listener.local_addr().unwrap().to_string(), echo().await);
+        let cutting = listener.local_addr().unwrap().to_string();
+        let (api, count) = echo().await;
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let _ = stream.read_u8().await;
@@ -291,7 +294,9 @@ mod tests {
             let refuse = move || async move { (StatusCode::SERVICE_UNAVAILABLE, problem) };
             serve(Router::new().fallback(refuse)).await.api().to_owned()
         };
-        let (not_ready, behind, (api, count)) = (refusing("not-ready").await, refusing("behind").await, echo().await);
+        let not_ready = refusing("not-ready").await;
+        let behind = refusing("behind").await;
+        let (api, count) = echo().await;
         let post = async |addresses: &[&str]| client(addresses).unwrap().post("/", json!({})).await;
         assert_eq!(post(&[&behind, &api]).await.unwrap_err().to_string(), "behind");
         assert_eq!(post(&[CLOSED, &not_ready]).await.unwrap_err().to_string(), "not-ready");

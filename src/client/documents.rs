@@ -156,7 +156,8 @@ impl Pages {
         let page = self.page(client, wanted).await?;
         self.done = page.next.is_none();
         self.after = page.next;
-        (self.coverage, self.findings) = (page.coverage, page.findings);
+        self.coverage = page.coverage;
+        self.findings = page.findings;
         if let (Some(coverage), Some(at)) = (&self.coverage, &mut self.at) {
             coverage.pin(at);
         }

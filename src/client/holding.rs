@@ -108,7 +108,8 @@ impl<'n> Holding<'n> {
 
     /// Returns the new end of the lease.
     async fn renew_at(&self, client: Client) -> Result<Duration, Error> {
-        let (asked, Grant { name, token, .. }) = (boot_time(), &self.grant);
+        let asked = boot_time();
+        let Grant { name, token, .. } = &self.grant;
         match self.kind {
             Leased::Lock => drop(client.locks().renew(name, *token).await?),
             Leased::Vm => {

@@ -163,7 +163,8 @@ impl Client {
 
     /// A client of the nodes of `target`. It connects at its first request.
     pub fn of(target: &Target) -> Result<Self, Error> {
-        let (connection, warning) = (Connection::new(target)?, Arc::default());
+        let connection = Connection::new(target)?;
+        let warning = Arc::default();
         let rate_wait = Duration::ZERO;
         Ok(Self {
             connection,
@@ -245,7 +246,8 @@ impl Client {
                 return self.get(&format!("{path}{}", query(&request))).await;
             }
             let body = Some(request).filter(|request| !request.is_null()).map(Body::json);
-            let (wait, options) = (body.as_ref().map_or(Duration::ZERO, |body| body.wait), RequestOptions::default());
+            let wait = body.as_ref().map_or(Duration::ZERO, |body| body.wait);
+            let options = RequestOptions::default();
             let answer = self.send(method, path, body, &options);
             if wait.is_zero() { answer.await } else { unless_frozen(self.clone(), Deadline::after(wait), answer).await }
         })
@@ -328,8 +330,10 @@ impl Client {
         }
         let response = self.accepted(self.within_rate(request).await?).await?;
         let header = |name: &str| response.headers().get(name)?.to_str().ok().map(str::to_owned);
-        let (clock, etag) = (header("folkmoot-clock"), header("etag"));
-        let (replayed, warning) = (header("idempotent-replayed").is_some(), header(WARNING_HEADER));
+        let clock = header("folkmoot-clock");
+        let etag = header("etag");
+        let replayed = header("idempotent-replayed").is_some();
+        let warning = header(WARNING_HEADER);
         Ok(Answer { clock, etag, replayed, warning, body: read_body(self.api(), response).await? })
     }
 

@@ -45,8 +45,11 @@ impl Inbox {
     /// Yields each message that is not acknowledged, and then the new ones. One subscription never yields a message
     /// twice. `since` is the position of an item that you have handled.
     pub fn subscribe(&self, since: Option<&str>) -> Subscription<InboxItem> {
-        let (name, groups, task) = (Some(self.name.clone()), self.groups.clone(), self.task.clone());
-        let (kind, since) = ("messages".to_owned(), since.map(str::to_owned));
+        let name = Some(self.name.clone());
+        let groups = self.groups.clone();
+        let task = self.task.clone();
+        let kind = "messages".to_owned();
+        let since = since.map(str::to_owned);
         let item = |event: Value| async move {
             if !matches!(event["event"].as_str(), Some("message" | "dropped")) {
                 return Ok(None);

@@ -124,7 +124,8 @@ impl<'c> Caller<'c> {
             tokio::spawn(Sender { client, key: self.key }.run());
         }
         answered.await.unwrap_or_else(|_| {
-            let (api, cause) = (self.client.api().to_owned(), "the runtime has stopped".to_owned());
+            let api = self.client.api().to_owned();
+            let cause = "the runtime has stopped".to_owned();
             Some(Err(Error::NoAnswer { api, cause, is_write: true }))
         })
     }
@@ -174,7 +175,8 @@ impl Drop for Sender {
 impl Lane {
     /// Removes the writes for the next request from the queue, and drops those that are cancelled.
     fn take(&mut self) -> (SharedRequest, Vec<oneshot::Sender<Outcome>>) {
-        let (mut request, mut callers) = (SharedRequest::new(self.key.1), Vec::new());
+        let mut request = SharedRequest::new(self.key.1);
+        let mut callers = Vec::new();
         while callers.len() < self.callers.div_ceil(SENDERS_MAX).max(PART_MIN)
             && let Some(waiting) = self.queue.pop_front()
         {
@@ -257,7 +259,8 @@ mod tests {
     }
 
     async fn put(client: &Client, id: &str) -> Result<String, Error> {
-        let (address, options) = (format!("docs/{id}").parse().unwrap(), WriteOptions::default());
+        let address = format!("docs/{id}").parse().unwrap();
+        let options = WriteOptions::default();
         Ok(client.documents().put(&address, Map::new(), &options).await?.dot.unwrap())
     }
 

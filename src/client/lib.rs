@@ -18,7 +18,8 @@
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let client = Client::new("127.0.0.1:7117")?;
-//!     let (documents, vm) = (client.documents(), "vms/vm-1".parse()?);
+//!     let documents = client.documents();
+//!     let vm = "vms/vm-1".parse()?;
 //!
 //!     let edits = vec![Edit::set("power_state", "running"), Edit::incr("restarts", 1)];
 //!     documents.edit(&vm, edits, &WriteOptions { upsert: true, ..WriteOptions::default() }).await?;

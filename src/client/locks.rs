@@ -61,8 +61,8 @@ impl Failover {
         options: &LockOptions,
         work: impl FnOnce(LockGrant) -> F,
     ) -> Result<F::Output, LockRunError> {
-        let (mut held, own) =
-            (HELD.try_with(Vec::clone).unwrap_or_default(), (self.first_address().into(), name.into()));
+        let mut held = HELD.try_with(Vec::clone).unwrap_or_default();
+        let own = (self.first_address().into(), name.into());
         if held.contains(&own) {
             return Err(LockRunError::Nested(name.to_owned()));
         }
@@ -92,13 +92,16 @@ impl Failover {
         options: LockOptions,
         caller: Caller,
     ) -> Result<(Self, LockGrant, Duration, Undo), Error> {
-        let (path, end) = (format!("/v1/locks/{}", segment(&name)?), Deadline::after(options.wait));
+        let path = format!("/v1/locks/{}", segment(&name)?);
+        let end = Deadline::after(options.wait);
         // With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
-        let (holder, request) = (options.holder, Some(format!("{:032x}", rand::random::<u128>())));
+        let holder = options.holder;
+        let request = Some(format!("{:032x}", rand::random::<u128>()));
         let request = LockRequest { holder, lease_ms: options.lease.as_millis() as u64, wait_ms: 0, request };
         loop {
             let asked = boot_time();
-            let (path, caller) = (&path, &caller);
+            let path = &path;
+            let caller = &caller;
             let ask = |client: Client, wait_ms| {
                 let body = json!(LockRequest { wait_ms, ..request.clone() });
                 async move { client.wait_for::<LockGrant>(path, &body, caller.clone()).await }

@@ -89,7 +89,8 @@ impl Nodes {
         clock: Option<String>,
         number: Option<&str>,
     ) -> Result<Answer, Error> {
-        let (client, options) = (&self.clients[node], RequestOptions { clock, ..request.options.clone() });
+        let client = &self.clients[node];
+        let options = RequestOptions { clock, ..request.options.clone() };
         let sent = client.exchange(request.method.clone(), &request.path, request.body.clone(), &options, number);
         let cause = tokio::select! {
             biased;
@@ -105,7 +106,9 @@ impl Nodes {
         if *self.is_closed.borrow() {
             return Err(SessionError::Unavailable("the session is closed".to_owned()));
         }
-        let (mut node, mut failures, start) = (self.current(), Vec::new(), Instant::now());
+        let mut node = self.current();
+        let mut failures = Vec::new();
+        let start = Instant::now();
         loop {
             let error = match self.send(node, request, self.clock(), None).await.map_err(SessionError::from) {
                 Err(SessionError::OutcomeUnknown(cause)) if is_read(&request.method, &request.path) => {
@@ -234,7 +237,8 @@ mod tests {
         let options = SessionOptions { failover_wait: Duration::ZERO, ..SessionOptions::default() };
         for (is_write, lost) in [(false, false), (false, true), (true, false), (true, true)] {
             is_lost.store(lost, Ordering::Relaxed);
-            let (nodes, request) = (Arc::new(Nodes::new(clients.clone(), options)), Request::get("/x".to_owned()));
+            let nodes = Arc::new(Nodes::new(clients.clone(), options));
+            let request = Request::get("/x".to_owned());
             locked(&nodes.session_clock).succeeded(Some("new".to_owned()));
             let number: usize = match is_write {
                 true => Writes::start(nodes)

@@ -50,7 +50,8 @@ impl Results {
 }
 
 async fn serve(nodes: &Nodes, mut arrivals: mpsc::Receiver<(String, Waiter)>) {
-    let (mut waiters, mut is_quiet) = (Waiters::new(), false);
+    let mut waiters = Waiters::new();
+    let mut is_quiet = false;
     loop {
         for _ in 0..arrivals.len() {
             let Ok((id, waiter)) = arrivals.try_recv() else { break };

@@ -43,7 +43,8 @@ impl Held {
             Event::Synced(_) => {
                 self.is_resyncing = false;
                 let left = |id| {
-                    let (collection, position) = (self.collection.clone(), NO_POSITION.to_owned());
+                    let collection = self.collection.clone();
+                    let position = NO_POSITION.to_owned();
                     DocumentLeft { collection, id, deleted: None, position }
                 };
                 std::mem::take(&mut self.earlier).into_keys().map(left).map(Event::Leave).chain([event]).collect()
@@ -53,7 +54,8 @@ impl Held {
     }
 
     fn put(&mut self, mut put: DocumentPut) -> Option<Event> {
-        let (id, mut hasher) = (&put.document.id, DefaultHasher::new());
+        let id = &put.document.id;
+        let mut hasher = DefaultHasher::new();
         put.document.fields.hash(&mut hasher);
         put.document.siblings.values().flatten().for_each(|sibling| sibling.dot.hash(&mut hasher));
         let before = self.current.insert(id.clone(), hasher.finish()).or_else(|| self.earlier.remove(id));

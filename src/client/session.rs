@@ -41,7 +41,8 @@ pub struct SessionOptions {
 
 impl Default for SessionOptions {
     fn default() -> Self {
-        let (failover_wait, timeout) = (Duration::from_secs(5), Duration::from_secs(45));
+        let failover_wait = Duration::from_secs(5);
+        let timeout = Duration::from_secs(45);
         Self { queue_max: 1_000, failover_wait, timeout, backoff: Backoff::default() }
     }
 }
@@ -97,7 +98,8 @@ impl Session {
 
     /// Reads the documents that match a search, page by page.
     pub fn find(&self, collection: &str, search: &Search) -> BoxStream<'static, Result<Document, SessionError>> {
-        let (nodes, mut parameters) = (self.nodes.clone(), json!(search));
+        let nodes = self.nodes.clone();
+        let mut parameters = json!(search);
         let path = format!("/v1/docs/{}", encode(collection, false));
         Box::pin(async_stream::try_stream! {
             loop {
@@ -139,7 +141,8 @@ impl Session {
         options: &WriteOptions,
     ) -> Result<Map<String, Value>, SessionError> {
         self.flush().await;
-        let (mut options, mut attempt) = (WriteOptions { diff: true, ..options.clone() }, 1);
+        let mut options = WriteOptions { diff: true, ..options.clone() };
+        let mut attempt = 1;
         loop {
             let answer = self.nodes.ask(&Request::get(path(address))).await?;
             let mut fields = parse::<Document>(&answer)?.fields;
@@ -212,7 +215,8 @@ impl Session {
 
     /// Yields `Enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `Synced`, then each change.
     pub fn subscribe(&self, prefix: &str, filter: Option<&str>) -> Subscription<Change> {
-        let (prefix, filter) = (Some(prefix.to_owned()), filter.map(str::to_owned));
+        let prefix = Some(prefix.to_owned());
+        let filter = filter.map(str::to_owned);
         changes(self.events(Subscribe { kind: "docs".to_owned(), prefix, filter, ..Subscribe::default() }))
     }
 

@@ -51,8 +51,10 @@ impl Socket {
         let upgraded =
             timeout(handshake_max, client.upgrade("/v1/ws")).await.map_err(|late| broken(client, late))??;
         let (sink, stream) = WebSocketStream::from_raw_socket(upgraded, Role::Client, None).await.split();
-        let (sink, heartbeat) = (Arc::new(Mutex::new(sink)), JoinSet::new());
-        let (client, texts) = (client.clone(), HashMap::new());
+        let sink = Arc::new(Mutex::new(sink));
+        let heartbeat = JoinSet::new();
+        let client = client.clone();
+        let texts = HashMap::new();
         let mut socket = Self { client, stream, sink, heartbeat, silence_max, unacknowledged: None, texts };
         let subscribe = Subscribe { sub: "s".to_owned(), deltas: true, gzip: true, ..subscribe };
         let subscribe = ClientFrame::Subscribe(Box::new(subscribe));

@@ -64,7 +64,9 @@ fn translate(held: &mut Held, frame: Value) -> Result<Vec<Event>, SessionError> 
 }
 
 pub(super) fn events(nodes: Arc<Nodes>, subscribe: Subscribe) -> Subscription<Value> {
-    let (node, retry, session_clock) = (nodes.current(), nodes.retry(), Mutex::<SessionClock>::default());
+    let node = nodes.current();
+    let retry = nodes.retry();
+    let session_clock = Mutex::<SessionClock>::default();
     locked(&session_clock).succeeded(subscribe.clock.clone().or_else(|| nodes.clock()));
     let mut reader = Reader { nodes: nodes.clone(), subscribe, node, retry, session_clock, socket: None };
     let events = async_stream::try_stream! {
@@ -87,7 +89,8 @@ struct Reader {
 impl Reader {
     async fn next(&mut self) -> Result<Value, SessionError> {
         loop {
-            let (nodes, node) = (self.nodes.clone(), self.node);
+            let nodes = self.nodes.clone();
+            let node = self.node;
             let next = tokio::select! {
                 biased;
                 next = self.next_of_connection() => Some(next),

@@ -48,7 +48,8 @@ pub(super) struct Endpoint {
 impl Endpoint {
     /// Without a scheme, a loopback address means plain HTTP, and any other address means TLS.
     pub(super) fn parse(api: &str) -> Result<Self, Error> {
-        let (text, socket) = (api.trim().trim_end_matches('/'), api.strip_prefix("unix:"));
+        let text = api.trim().trim_end_matches('/');
+        let socket = api.strip_prefix("unix:");
         if has_secret(api) || (socket.is_none() && api.contains('@')) {
             return Err(Error::Address("an API address cannot contain a secret; write https://host:port".to_owned()));
         }

@@ -182,13 +182,15 @@ mod tests {
     /// A certificate for the year 2030.
     fn signed_by(ca: &CertifiedIssuer<'static, KeyPair>) -> CertificateDer<'static> {
         let mut params = CertificateParams::new(["node".to_owned()]).unwrap();
-        (params.not_before, params.not_after) = (date_time_ymd(2030, 1, 1), date_time_ymd(2031, 1, 1));
+        params.not_before = date_time_ymd(2030, 1, 1);
+        params.not_after = date_time_ymd(2031, 1, 1);
         params.signed_by(&KeyPair::generate().unwrap(), ca).unwrap().der().clone()
     }
 
     #[test]
     fn only_a_valid_certificate_that_the_ca_of_the_hash_signed_is_accepted() {
-        let (ours, theirs) = (ca(), ca());
+        let ours = ca();
+        let theirs = ca();
         let hash = digest(&SHA256, &ours.key().subject_public_key_info()).as_ref().try_into().unwrap();
         let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
         let refusal = |certificate: &CertificateDer<'_>, chain: &[CertificateDer<'_>], year: u64| {
@@ -200,7 +202,9 @@ mod tests {
                 Err(error) => panic!("{error}"),
             }
         };
-        let (good, forged, both) = (signed_by(&ours), signed_by(&theirs), [theirs.der().clone(), ours.der().clone()]);
+        let good = signed_by(&ours);
+        let forged = signed_by(&theirs);
+        let both = [theirs.der().clone(), ours.der().clone()];
         assert_eq!(refusal(&good, &both, 2030), "");
         assert!(refusal(&forged, &both, 2030).contains("is not valid"), "the CA is only in the chain");
         assert!(refusal(&forged, &both[..1], 2030).contains("keys rotate --ca"));

@@ -102,7 +102,8 @@ impl Client {
 
     /// The withdrawal can overtake its request, so it is repeated until this future is dropped.
     async fn withdraw(&self, id: &str) {
-        let (path, mut pause) = (format!("/v1/waits/{id}"), Duration::from_millis(20));
+        let path = format!("/v1/waits/{id}");
+        let mut pause = Duration::from_millis(20);
         loop {
             let _ = self.delete(&path).await;
             sleep(pause).await;
@@ -142,7 +143,8 @@ impl LockClient<'_> {
         }
         let release = |client: Client, grant: &LockGrant| {
             let client = client.with_clock(grant.writes_may_be_missing.then(|| SessionToken::INCOMPLETE.to_string()));
-            let (name, token) = (grant.name.clone(), grant.token);
+            let name = grant.name.clone();
+            let token = grant.token;
             Undo::of(async move { client.locks().release(&name, token).await })
         };
         self.0.revocably(path, json!(request), release).await
@@ -171,7 +173,9 @@ impl CacheClient<'_> {
     /// Returns the value, or a lease to compute it. It can wait for the computation of another caller. If you drop the
     /// future, the request is withdrawn.
     pub async fn lookup(self, tool: &str, request: &CacheLookup) -> Result<CacheAnswer, Error> {
-        let (path, tool, key) = (format!("/v1/cache/{}/lookup", segment(tool)?), tool.to_owned(), request.key.clone());
+        let path = format!("/v1/cache/{}/lookup", segment(tool)?);
+        let tool = tool.to_owned();
+        let key = request.key.clone();
         let undo = move |client: Client, answer: &CacheAnswer| {
             let CacheAnswer::Fill { lease } = answer else { return Undo::NOTHING };
             let lease = CacheLease { key, lease: lease.clone() };
@@ -182,6 +186,7 @@ impl CacheClient<'_> {
 }
 
 fn give_back(client: Client, claim: &TaskClaim) -> Undo {
-    let (id, request) = (claim.task.id.clone(), TaskGivenBack { token: claim.token, cancelled: false });
+    let id = claim.task.id.clone();
+    let request = TaskGivenBack { token: claim.token, cancelled: false };
     Undo::of(async move { client.tasks().give_back(&id, &request).await })
 }

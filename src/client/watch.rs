@@ -151,7 +151,8 @@ impl Watch {
 
     async fn receive(&mut self) -> Result<Value, Error> {
         let Self { client, nodes, node, subscribe, socket, .. } = self;
-        let (current, limit) = (&client.connection.current, STREAM_SILENCE_MAX);
+        let current = &client.connection.current;
+        let limit = STREAM_SILENCE_MAX;
         // Without a filter, a position is valid only at its own node, so it is better to wait for that node.
         let may_move = subscribe.filter.is_some() || subscribe.since.is_none();
         let socket = match socket {

@@ -78,11 +78,13 @@ impl Failover {
         stop: impl Future<Output = ()>,
         handler: impl Fn(TaskClaim) -> F,
     ) -> Result<(), Error> {
-        let (stop, mut has_warned) = (stop.shared(), false);
+        let stop = stop.shared();
+        let mut has_warned = false;
         while stop.clone().now_or_never().is_none() {
             let asked = boot_time();
             let Some(claim) = self.next_task(queue, options, &mut has_warned).await? else { continue };
-            let (id, token) = (claim.task.id.clone(), claim.token);
+            let id = claim.task.id.clone();
+            let token = claim.token;
             let nodes = &self.with_grant(&claim.clock);
             if claim.writes_may_be_missing {
                 tracing::warn!(task = id, "{WRITES_MAY_BE_MISSING}");
@@ -118,8 +120,10 @@ impl Failover {
         options: &WorkOptions,
         has_warned: &mut bool,
     ) -> Result<Option<TaskClaim>, Error> {
-        let (lease_ms, wait_ms) = (options.lease.as_millis() as u64, CLAIM_WAIT.as_millis() as u64);
-        let (worker, host) = (options.worker.clone(), options.host.clone());
+        let lease_ms = options.lease.as_millis() as u64;
+        let wait_ms = CLAIM_WAIT.as_millis() as u64;
+        let worker = options.worker.clone();
+        let host = options.host.clone();
         let request = &QueueClaimRequest { worker, lease_ms, wait_ms, host };
         let claim = |client: Client| async move { client.queues().claim(queue, request).await };
         let (claim, obstacle) = match self.each(CLAIM_WAIT + DECISION_TIME, claim).await {

@@ -52,7 +52,8 @@ pub(super) struct Writes {
 impl Writes {
     /// Starts the task that sends the writes. It ends when all clones are dropped and the queue is empty.
     pub(super) fn start(nodes: Arc<Nodes>) -> Self {
-        let ((wake, woken), backlog) = (mpsc::channel(1), watch::Sender::new(Backlog::default()));
+        let (wake, woken) = mpsc::channel(1);
+        let backlog = watch::Sender::new(Backlog::default());
         let writes = Self { backlog: backlog.clone(), wake, queue_max: nodes.options.queue_max };
         let sender = Sender { nodes, backlog, ticket: None, number: 0, confirmed: None, sharing: Sharing::default() };
         tokio::spawn(sender.run(woken));
@@ -141,7 +142,8 @@ impl Sender {
     }
 
     async fn deliver_unless_closed(&mut self) -> WriteResult {
-        let (nodes, sent) = (self.nodes.clone(), self.nodes.clock());
+        let nodes = self.nodes.clone();
+        let sent = self.nodes.clock();
         let outcome = tokio::select! {
             biased;
             () = nodes.closed() => None,
@@ -159,7 +161,9 @@ impl Sender {
 
     /// Tries the nodes in turn, until one may have received a write.
     async fn deliver(&mut self) -> WriteResult {
-        let (mut node, mut retry, mut renewals) = (self.nodes.current(), self.nodes.retry(), 0);
+        let mut node = self.nodes.current();
+        let mut retry = self.nodes.retry();
+        let mut renewals = 0;
         loop {
             let error = match self.send_next(node).await {
                 // A partition can last long, and the later writes need no quorum.
@@ -171,7 +175,8 @@ impl Sender {
             self.backlog.send_modify(Backlog::take_back);
             if error.is_stale_ticket() {
                 // Take a new id, because a copy of this process may use the old one.
-                (self.ticket, renewals) = (None, renewals + 1);
+                self.ticket = None;
+                renewals = renewals + 1;
                 if renewals > RENEWALS_MAX {
                     let cause =
                         "refuses its own tickets, so nothing was written: each URL must lead to exactly one node";
@@ -187,7 +192,8 @@ impl Sender {
     async fn send_next(&mut self, node: usize) -> WriteResult {
         self.prepare(node).await?;
         // Choose the write only now, because a more urgent one may have come meanwhile.
-        let (mut next, may_share) = (None, self.sharing.is_offered && self.sharing.alone == 0);
+        let mut next = None;
+        let may_share = self.sharing.is_offered && self.sharing.alone == 0;
         self.backlog.send_modify(|backlog| next = backlog.send_next(may_share));
         let request = next.expect("only this task can empty the backlog");
         if request.is_decision() {
@@ -222,7 +228,8 @@ impl Sender {
             Err(SessionError::OutcomeUnknown(cause)) => Err(SessionError::Unavailable(cause)),
             issued => {
                 let WriteTicket { ticket, shared_writes } = issued?;
-                (self.ticket, self.sharing.is_offered) = (Some(ticket), shared_writes);
+                self.ticket = Some(ticket);
+                self.sharing.is_offered = shared_writes;
                 Ok(())
             }
         }
@@ -244,7 +251,8 @@ fn as_if_alone(result: Result<Receipt, Error>) -> WriteResult {
 }
 
 async fn repeat(nodes: &Nodes, node: usize, request: &Request, number: &str, since: SystemTime) -> WriteResult {
-    let (mut retry, mut cause) = (nodes.retry(), "it is too old to repeat".to_owned());
+    let mut retry = nodes.retry();
+    let mut cause = "it is too old to repeat".to_owned();
     let age = || since.elapsed().unwrap_or_default();
     while age() < REPEAT_AGE_MAX {
         // Send a clock, even an empty one. A restarted node then first fetches the writes that it lost.

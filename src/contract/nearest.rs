@@ -45,7 +45,8 @@ impl NearestQuery {
 
     /// Like [`NearestQuery::of`], for a text. The node needs an embeddings endpoint.
     pub fn of_text(text: impl Into<String>) -> Self {
-        let (vector, text) = (None, Some(text.into()));
+        let vector = None;
+        let text = Some(text.into());
         Self { vector, text, field: embedding(), limit: ten(), prefix: String::new(), filter: None, select: None }
     }
 }

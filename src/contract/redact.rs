@@ -12,7 +12,8 @@ const SECRET_BYTES_MIN: usize = 24;
 
 /// Replaces each secret by its prefix and `[hidden]`.
 pub fn redact(text: &str) -> Cow<'_, str> {
-    let (mut shown, mut done) = (String::new(), 0);
+    let mut shown = String::new();
+    let mut done = 0;
     for (at, _) in text.match_indices("fm") {
         let Some(prefix) = PREFIXES.iter().find(|prefix| at >= done && text[at..].starts_with(**prefix)) else {
             continue;

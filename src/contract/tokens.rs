@@ -236,7 +236,8 @@ mod tests {
 
     #[test]
     fn only_a_star_makes_a_prefix() {
-        let (one, prefix) = (scope("vms/eu-1"), scope("vms/eu-1*"));
+        let one = scope("vms/eu-1");
+        let prefix = scope("vms/eu-1*");
         assert!(one.has_document("vms/eu-1") && !one.has_document("vms/eu-10") && !one.has_all("vms/eu-1"));
         assert!(prefix.has_document("vms/eu-10") && prefix.has_all("vms/eu-1") && !prefix.has_all("vms/eu-"));
         assert!(one.has_any("vms/") && prefix.has_any("") && !prefix.has_any("vms/us-"));

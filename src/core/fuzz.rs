@@ -34,7 +34,9 @@ pub fn message(bytes: &[u8]) {
 
 /// Passes a series of messages from a member to a replica. In `bytes`, each message has a two-byte length prefix.
 pub fn conversation(bytes: &[u8]) {
-    let (now, link, cluster) = (Now { wall_ms: 1_700_000_000_000, mono_us: 1_000_000 }, LinkId(1), ClusterId([9; 16]));
+    let now = Now { wall_ms: 1_700_000_000_000, mono_us: 1_000_000 };
+    let link = LinkId(1);
+    let cluster = ClusterId([9; 16]);
     let mut replica = replica(cluster, now);
     let peer = NodeId([7; 32]);
     let hello = Hello {
@@ -95,7 +97,9 @@ fn replica(cluster: ClusterId, now: Now) -> Replica {
 /// value. A length takes two bytes. A row without a tree is a record of the log.
 pub fn store(bytes: &[u8]) {
     let file = Header { store: [0; 16], acceptor: [0; 16], first: 1, cluster: None };
-    let (mut loader, mut log, mut number) = (Loader::default(), Vec::new(), 0);
+    let mut loader = Loader::default();
+    let mut log = Vec::new();
+    let mut number = 0;
     for (tree, key, value) in rows(bytes).chain([(Some(Tree::Meta), POSITION, &*file.encode())]) {
         let Some(tree) = tree else {
             number += 1;
@@ -136,7 +140,8 @@ pub fn mutate(seed: &[u8], target: fn(&[u8])) {
         let mut bytes = seed.to_vec();
         for _ in 0..3 {
             state = state.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(1);
-            let (at, how) = ((state >> 33) as usize % bytes.len().max(1), (state >> 20) as u8);
+            let at = (state >> 33) as usize % bytes.len().max(1);
+            let how = (state >> 20) as u8;
             match how % 4 {
                 0 if !bytes.is_empty() => bytes.truncate(at),
                 1 if !bytes.is_empty() => bytes.insert(at, how),
@@ -206,7 +211,8 @@ mod tests {
         world.nodes[0].replica.state.raise_floor(&clock);
         world.heal();
         world.put(1, "vms/3", json!({"n": 1}));
-        let (mut said, mut conversation) = (std::collections::BTreeMap::new(), Vec::new());
+        let mut said = std::collections::BTreeMap::new();
+        let mut conversation = Vec::new();
         for _ in 0..60 {
             let pairs: Vec<(usize, usize)> = world.wires.keys().copied().collect();
             for pair in pairs {

@@ -120,7 +120,8 @@ pub fn change(agent: &Agent, change: &AgentChange, now_ms: u64) -> Result<Vec<Ed
     let mut keys: Vec<&String> = agent.data.keys().collect();
     for (key, value) in &change.data {
         check_name("a key of the data", key)?;
-        let (field, known) = ("agent_data".to_owned(), agent.data.contains_key(key));
+        let field = "agent_data".to_owned();
+        let known = agent.data.contains_key(key);
         match value {
             Json::Null if !known => {}
             Json::Null => {
@@ -245,10 +246,8 @@ mod tests {
         };
         let field = || "agent_data".to_owned();
         let edits = change(json!({ "old": null, "new": [1], "no": null })).unwrap();
-        let (made, taken) = (
-            Edit::SetKey { field: field(), key: "new".into(), value: json!([1]) },
-            Edit::UnsetKey { field: field(), key: "old".into() },
-        );
+        let made = Edit::SetKey { field: field(), key: "new".into(), value: json!([1]) };
+        let taken = Edit::UnsetKey { field: field(), key: "old".into() };
         assert_eq!(edits, [beat(7), made, taken]);
         let many: Map<String, Json> = (0..DATA_MAX).map(|n| (n.to_string(), n.into())).collect();
         assert_eq!(change(Json::Object(many)), Err(AgentError::TooMuchData));

@@ -127,7 +127,8 @@ pub async fn decide_ahead<H: Host>(
     let asked = host.clock();
     let FieldsVerdict { outcome, guard } = ask_as_owner(host, address, &change).await?;
     let holder = || guard.lock.held.as_ref().map_or_else(String::new, |held| held.holder.clone());
-    let (address, now) = (address.clone(), guard.lock.token);
+    let address = address.clone();
+    let now = guard.lock.token;
     match outcome {
         FieldsOutcome::Done => {
             let grant = decision.take.as_ref().map(|take| Grant {

@@ -53,7 +53,8 @@ pub(crate) fn token<H: Host>(host: &H, earlier: &SessionToken) -> SessionToken {
 /// Makes the grant of a lock that was requested at the time `asked`, once this node has the earlier writes.
 pub async fn grant<H: Host>(host: &H, name: &str, lock: Lock, asked: H::Time) -> Grant<H::Time> {
     let (holder, lease_ms) = lock.held.map(|held| (held.holder, held.lease_ms)).unwrap_or_default();
-    let (lease, mut clock) = (Duration::from_millis(lease_ms), lock.handover.writes);
+    let lease = Duration::from_millis(lease_ms);
+    let mut clock = lock.handover.writes;
     if lock.handover.is_incomplete && !host.planted(Mutant::ExpiryNotTold) {
         clock.merge(&SessionToken::INCOMPLETE);
     }
@@ -62,7 +63,8 @@ pub async fn grant<H: Host>(host: &H, name: &str, lock: Lock, asked: H::Time) ->
 
 /// Waits for the writes in the clock of a new grant, and renews its lease meanwhile.
 pub(crate) async fn receive<H: Host>(host: &H, mut grant: Grant<H::Time>, lease: Duration) -> Grant<H::Time> {
-    let (deadline, mut wanted) = (host.clock() + WAIT, std::mem::take(&mut grant.clock));
+    let deadline = host.clock() + WAIT;
+    let mut wanted = std::mem::take(&mut grant.clock);
     let is_incomplete = wanted.dropped.take_if(|dropped| *dropped == Dropped::Writes).is_some();
     let has_all = || {
         let now = host.now();
@@ -92,7 +94,8 @@ pub(crate) async fn receive<H: Host>(host: &H, mut grant: Grant<H::Time>, lease:
 /// Returns false if the condition still does not hold at the deadline.
 pub(crate) async fn wait_until<H: Host>(host: &H, deadline: H::Time, holds: impl Fn() -> bool) -> bool {
     loop {
-        let (changes, is_so) = (host.changes(), holds());
+        let changes = host.changes();
+        let is_so = holds();
         if is_so || host.clock() >= deadline {
             return is_so;
         }

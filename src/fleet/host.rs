@@ -225,7 +225,8 @@ mod tests {
     fn one_workflow_has_its_turn_at_a_time() {
         let turns = Turns::default();
         let mut context = std::task::Context::from_waker(Waker::noop());
-        let (mut first, mut second) = (Box::pin(turns.take()), Box::pin(turns.take()));
+        let mut first = Box::pin(turns.take());
+        let mut second = Box::pin(turns.take());
         let Poll::Ready(turn) = first.as_mut().poll(&mut context) else { panic!("the turn must be free") };
         assert!(second.as_mut().poll(&mut context).is_pending());
         drop(turn);

@@ -74,7 +74,8 @@ impl LeaseNews {
             }
             _ => return None,
         };
-        let (holder, token) = (lock.held.as_ref().map(|held| held.holder.clone()), lock.token);
+        let holder = lock.held.as_ref().map(|held| held.holder.clone());
+        let token = lock.token;
         let (lease_ms, renewal) = lock.held.as_ref().map_or((0, 0), |held| (held.lease_ms, held.renewal));
         (token > 0).then(|| Self { lock: name.to_owned(), token, holder, lease_ms, renewal, is_grant })
     }
@@ -92,7 +93,8 @@ pub async fn read_lock<H: Host>(host: &H, name: &str) -> Result<Lock, LockError>
 /// Only voters see renewals. So when a lease ends, they change the document: they take the task or VM back, or else
 /// they record the end. Any other member can rely on the document, but only while it has the latest writes.
 pub fn lease_of<H: Host>(host: &H, name: &str, recorded: Option<LeaseEnd>) -> LeaseState {
-    let (now, guesses) = (host.now(), host.planted(Mutant::LeaseGuessed));
+    let now = host.now();
+    let guesses = host.planted(Mutant::LeaseGuessed);
     host.look(|replica| match (replica.ballots().is_voter(&replica.id().node), replica.membership()) {
         (_, membership) if !membership.has_quorum() => LeaseState::Unknown,
         (true, _) if lease_end(replica, name, recorded, now.mono_us).is_some() => LeaseState::Expired,
@@ -118,7 +120,8 @@ pub fn lease_end(replica: &Replica, name: &str, recorded: Option<LeaseEnd>, now_
 /// The expired locks in `collection` on which this voter should act now: the id of each document, and the length of its
 /// lease. Other members get an empty list.
 pub fn lapsed<H: Host>(host: &H, collection: &str) -> Vec<(String, Duration)> {
-    let (prefix, now_us) = (format!("{collection}/"), host.now().mono_us);
+    let prefix = format!("{collection}/");
+    let now_us = host.now().mono_us;
     host.look(|replica| {
         let ballots = replica.ballots();
         let Some(place) = ballots.place(&replica.id().node) else { return Vec::new() };

@@ -26,7 +26,8 @@ pub enum EvictError {
 
 /// Asks a quorum to evict a member, and then records its departure. `by` names who asks.
 pub async fn evict<H: Host>(host: &H, member: NodeId, by: &str) -> Result<(), EvictError> {
-    let (request, now) = (host.draw(), host.now());
+    let request = host.draw();
+    let now = host.now();
     let (address, change) = host.look(|replica| replica.membership().plan_eviction(&member, by, request, now))?;
     if host.is_stopping() {
         return Err(DecideError::ShuttingDown.into());

@@ -72,7 +72,8 @@ impl Presence {
     /// The incarnations of nodes that have recorded an appearance, and no silence since.
     pub fn holders(self, replica: &Replica, name: &str) -> Vec<ReplicaId> {
         let Some(document) = replica.state().document(name) else { return Vec::new() };
-        let (table, mut holders) = (replica.state().replica_table(), Vec::new());
+        let table = replica.state().replica_table();
+        let mut holders = Vec::new();
         for cell in document.cells_of(self.nodes) {
             let writers = cell.valued().filter(|entry| is_true(entry.value)).map(|entry| *table.id(entry.dot.slot()));
             // A copy of the key, for example in an import, says nothing about the present.
@@ -97,7 +98,8 @@ impl Presence {
     /// map stays small. This node's own key is removed first, because an earlier incarnation may have written the same
     /// value, and then setting it would write nothing.
     fn appearance(self, replica: &Replica, name: &str) -> Vec<Edit> {
-        let (field, own) = (self.nodes.to_owned(), replica.id().node.to_string());
+        let field = self.nodes.to_owned();
+        let own = replica.id().node.to_string();
         let known = replica.view(name).and_then(|mut view| view.fields.remove(self.nodes));
         let is_needless = |(node, value): &(&String, &Json)| {
             **node == own || **value != true || !node.parse().is_ok_and(|node| replica.members().is_present(&node))
@@ -168,7 +170,8 @@ impl Contacts {
 
     /// The writes that record up to `most` silences. Call it again afterwards, to forget those that were written.
     pub fn silences(&self, replica: &Replica, most: usize, now: Now) -> Vec<(Address, Write)> {
-        let (own, mut writes) = (replica.id(), Vec::new());
+        let own = replica.id();
+        let mut writes = Vec::new();
         locked(&self.0).retain(|address, &mut (presence, last)| {
             if now.mono_ms() < end_ms(replica, address, (presence, last)) {
                 return true;
@@ -176,7 +179,8 @@ impl Contacts {
             let name = address.as_str();
             let is_recorded = replica.state().is_visible(name) && presence.holders(replica, name).contains(&own);
             if is_recorded && writes.len() < most {
-                let (field, key) = (presence.nodes.to_owned(), own.node.to_string());
+                let field = presence.nodes.to_owned();
+                let key = own.node.to_string();
                 writes.push((
                     address.clone(),
                     Write::Edits(vec![Edit::SetKey { field, key, value: last.wall_ms.into() }]),

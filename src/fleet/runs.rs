@@ -172,7 +172,9 @@ mod tests {
     use super::*;
 
     fn run(period: &str, id: &str) -> Run {
-        let (period, id, holder) = (period.to_owned(), id.to_owned(), "ash".to_owned());
+        let period = period.to_owned();
+        let id = id.to_owned();
+        let holder = "ash".to_owned();
         Run { period, state: RunState::Running, code: None, holder, token: 1, id, started_ms: 5, ended_ms: None }
     }
 

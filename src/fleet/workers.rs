@@ -228,7 +228,8 @@ pub fn update(now: Option<&Worker>, spec: &WorkerSpec) -> Result<Vec<Edit>, Work
     let mut labels: BTreeSet<&String> = now.into_iter().flat_map(|worker| worker.labels.keys()).collect();
     for (label, value) in &spec.labels {
         check_name("a label", label)?;
-        let (field, key) = ("labels".to_owned(), label.clone());
+        let field = "labels".to_owned();
+        let key = label.clone();
         match value {
             Some(value) => {
                 check_name("a label's value", value)?;

@@ -36,7 +36,8 @@ pub(crate) async fn watch(call: Call, Watch { prefix, since, wait_seconds }: Wat
     let wait = Duration::from_millis(wait_ms(wait_seconds)?).max(COLLECT_TIME);
     let mut events = call.watch(prefix, since).await?;
     let (mut next, _) = next_change(&mut events).await?;
-    let (mut changes, mut deadline) = (Vec::new(), Instant::now() + wait);
+    let mut changes = Vec::new();
+    let mut deadline = Instant::now() + wait;
     while changes.len() < PAGE_LEN_MAX
         && let Ok(step) = timeout_at(deadline, next_change(&mut events)).await
     {
@@ -125,7 +126,8 @@ fn past_change(DocumentVersion { at, by, diff, written, .. }: DocumentVersion, i
     }
     for FieldDiff { field, before, after } in &diff.fields {
         if field == OBSERVATIONS {
-            (change["added"], change["removed"]) = (only_in(after, before), only_in(before, after));
+            change["added"] = only_in(after, before);
+            change["removed"] = only_in(before, after);
         } else if let ("entityType", Some(entity_type)) = (field.as_str(), after) {
             change["entityType"] = entity_type.clone();
         }

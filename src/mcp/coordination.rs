@@ -110,7 +110,8 @@ pub(crate) struct ClaimTask {
 
 pub(crate) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
     let ClaimTask { queue, worker, lease_seconds, wait_seconds } = claim;
-    let (lease_ms, wait_ms) = (lease_ms(&call, lease_seconds), wait_ms(wait_seconds)?);
+    let lease_ms = lease_ms(&call, lease_seconds);
+    let wait_ms = wait_ms(wait_seconds)?;
     let request = json!({ "worker": worker, "lease_ms": lease_ms, "wait_ms": wait_ms });
     let answer = match call.post(&format!("/v1/queues/{}/claim", segment(&queue)?), request).await? {
         nothing @ QueueClaim::Nothing { .. } => json!(nothing),
@@ -214,7 +215,8 @@ pub(crate) struct AcquireLock {
 
 pub(crate) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult {
     let AcquireLock { name, holder, lease_seconds, wait_seconds, token } = acquire;
-    let (lease_ms, wait_ms) = (lease_ms(&call, lease_seconds), wait_ms(wait_seconds)?);
+    let lease_ms = lease_ms(&call, lease_seconds);
+    let wait_ms = wait_ms(wait_seconds)?;
     let (method, request) = match token {
         Some(token) => (Method::PUT, json!({ "token": token })),
         None => (Method::POST, json!({ "holder": holder, "lease_ms": lease_ms, "wait_ms": wait_ms })),

@@ -69,7 +69,8 @@ pub(crate) async fn write(call: Call, Write { document, set, increment, delete, 
         _ => return Err(Failure::new("give `set` or `increment`, or only `delete`; nothing was changed")),
     }
     for write in &mut writes {
-        (write["collection"], write["id"]) = (json!(address.collection()), json!(address.id()));
+        write["collection"] = json!(address.collection());
+        write["id"] = json!(address.id());
     }
     if let (Some(first), Some(etag)) = (writes.first_mut(), if_match) {
         first["if_match"] = json!(format!("\"{}\"", etag.trim_matches('"')));

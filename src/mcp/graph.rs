@@ -115,13 +115,15 @@ impl Graph {
         filter: Option<&(dyn Fn(&Entity) -> bool + Sync)>,
         bytes_max: usize,
     ) -> ToolResult<Reviewed> {
-        let (review, mut disputed) = (review(call, MemoryQuestion::default()).await?, Vec::new());
+        let review = review(call, MemoryQuestion::default()).await?;
+        let mut disputed = Vec::new();
         let mut bytes_left = bytes_max;
         let mut count = |len: usize| -> ToolResult<()> {
             bytes_left = bytes_left.checked_sub(len).ok_or_else(too_large)?;
             Ok(())
         };
-        let (mut entities, mut creations) = (Vec::new(), BTreeMap::new());
+        let mut entities = Vec::new();
+        let mut creations = BTreeMap::new();
         scan(call, ENTITIES, |_, mut stored: StoredEntity| {
             stored.hide_superseded(&call.memory, &review);
             let entity = stored.shown();
@@ -211,7 +213,8 @@ impl<'c> Change<'c> {
 
     /// Returns the relations that were created.
     pub async fn create_relations(mut self, relations: &[Relation]) -> ToolResult<Vec<Relation>> {
-        let (mut created, mut ids) = (Vec::new(), BTreeSet::new());
+        let mut created = Vec::new();
+        let mut ids = BTreeSet::new();
         for relation in relations {
             let id = relation_id(relation);
             if !ids.insert(id.clone()) {
@@ -251,7 +254,8 @@ impl<'c> Change<'c> {
     }
 
     pub async fn delete_observations(mut self, deletions: &[(String, Vec<String>)]) -> ToolResult<()> {
-        let (memory, review) = (&self.call.memory, review(self.call, MemoryQuestion::default()).await?);
+        let memory = &self.call.memory;
+        let review = review(self.call, MemoryQuestion::default()).await?;
         for (name, texts) in deletions {
             let ops = self
                 .entity(name)
@@ -273,7 +277,8 @@ impl<'c> Change<'c> {
     /// relations.
     pub async fn delete_entities(mut self, names: &[String]) -> ToolResult<()> {
         self.delete_existing(names.iter().map(|name| entity_id(name)).collect()).await?;
-        let (call, names) = (self.call, names.iter().collect::<BTreeSet<&String>>());
+        let call = self.call;
+        let names = names.iter().collect::<BTreeSet<&String>>();
         scan(call, RELATIONS, |id, relation: Relation| {
             if names.contains(&relation.from) || names.contains(&relation.to) {
                 self.delete(id);
@@ -288,7 +293,8 @@ impl<'c> Change<'c> {
     }
 
     async fn warn_of_conflicts(&self) {
-        let (memory, mut check) = (&self.call.memory, Vec::new());
+        let memory = &self.call.memory;
+        let mut check = Vec::new();
         for BatchWrite { id, ops, .. } in &self.writes {
             let added = ops.iter().flat_map(|ops| &ops.0).filter(|op| op.field == OBSERVATIONS);
             check.extend(added.filter_map(|op| Some(format!("{memory}/{id}#{}", op.key.as_ref()?))));
@@ -330,7 +336,9 @@ impl<'c> Change<'c> {
 
     fn patch(&mut self, id: String, ops: &[Op], upsert: bool) {
         for ops in ops.chunks(PATCH_OPS_MAX) {
-            let (collection, id, ops) = (self.call.memory.clone(), id.clone(), Some(Indexed(ops.to_vec())));
+            let collection = self.call.memory.clone();
+            let id = id.clone();
+            let ops = Some(Indexed(ops.to_vec()));
             let upsert = Some(upsert);
             self.writes.push(BatchWrite { op: Verb::Patch, collection, id, ops, upsert, ..BatchWrite::default() });
         }
@@ -369,7 +377,8 @@ async fn scan<T: DeserializeOwned>(
     prefix: &str,
     mut visit: impl FnMut(String, T) -> ToolResult<()>,
 ) -> ToolResult<()> {
-    let (path, mut after) = (format!("/v1/docs/{}", call.memory), None);
+    let path = format!("/v1/docs/{}", call.memory);
+    let mut after = None;
     loop {
         let page: Listing = call.get(&path, json!({ "prefix": prefix, "after": after, "limit": SCAN_LEN })).await?;
         for document in page.items {

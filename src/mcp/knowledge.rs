@@ -81,7 +81,8 @@ pub(crate) async fn list_conflicts(
     ListConflicts { collection, overlaps, after }: ListConflicts,
 ) -> ToolResult {
     let is_wanted = |it: &Conflict| overlaps == Some(true) || it.class != Class::Overlap.name();
-    let (mut items, mut next) = (Vec::new(), after);
+    let mut items = Vec::new();
+    let mut next = after;
     for _ in 0..SKIPPED_PAGES_MAX {
         let parameters = json!({ "collection": collection, "after": next, "limit": PAGE_LEN_MAX });
         let page: Conflicts = call.get("/v1/conflicts", parameters).await?;
@@ -104,7 +105,8 @@ pub(crate) async fn list_conflicts(
         match rule {
             Some(rule) => shown["broken_rule"] = json!(rule),
             None if is_knowledge_conflict(&document) => {
-                (shown["class"], shown["values"]) = (json!(field), json!(values));
+                shown["class"] = json!(field);
+                shown["values"] = json!(values);
                 shown["shown"] = json!(value.filter(|value| !value.is_array()).unwrap_or_else(|| "both".into()));
             }
             None => (shown["field"], shown["shown"], shown["values"]) = (json!(field), json!(value), json!(values)),

@@ -55,7 +55,8 @@ impl StoredEntity {
     /// A new entity without observations, and the ops that write it.
     pub fn create(name: &str, entity_type: &str) -> (Self, Vec<Op>) {
         let ops = vec![set("name", name), set("entityType", entity_type), set_key(CREATED, stamp(), json!(true))];
-        let (name, entity_type) = (name.to_owned(), entity_type.to_owned());
+        let name = name.to_owned();
+        let entity_type = entity_type.to_owned();
         (Self { name, entity_type, observations: BTreeMap::new(), created: BTreeMap::new() }, ops)
     }
 
@@ -74,7 +75,8 @@ impl StoredEntity {
     /// The ops that remove these texts. A text has several keys if several writers added it concurrently.
     /// It also removes what they have superseded, which would otherwise return.
     pub fn forget(&self, texts: &[String], memory: &str, review: &MemoryReview) -> Vec<Op> {
-        let (texts, prefix) = (texts.iter().collect::<BTreeSet<&String>>(), self.id_prefix(memory));
+        let texts = texts.iter().collect::<BTreeSet<&String>>();
+        let prefix = self.id_prefix(memory);
         let is_named = |id: &String| {
             id.strip_prefix(&prefix).and_then(|key| self.observations.get(key)).is_some_and(|it| texts.contains(it))
         };
@@ -94,7 +96,8 @@ impl StoredEntity {
 
     /// The ids of the observations with these texts.
     pub fn ids_of(&self, texts: &[String], memory: &str) -> Vec<String> {
-        let (texts, prefix) = (texts.iter().collect::<BTreeSet<&String>>(), self.id_prefix(memory));
+        let texts = texts.iter().collect::<BTreeSet<&String>>();
+        let prefix = self.id_prefix(memory);
         self.observations.iter().filter(|(_, it)| texts.contains(it)).map(|(key, _)| format!("{prefix}{key}")).collect()
     }
 

@@ -108,7 +108,8 @@ impl Leases {
 
     /// What the agent must learn with its next result. A loss is reported once.
     pub fn take_warnings(&self) -> Vec<String> {
-        let (mut warnings, now) = (Vec::new(), boot_time());
+        let mut warnings = Vec::new();
+        let now = boot_time();
         self.0.lock().retain(|(held, _), kept| {
             // After a sleep of the host, the agent can be faster than the keeper.
             let loss = kept.loss.as_deref().or((now >= kept.stop_at).then_some("its lease could not be renewed"));
@@ -228,7 +229,8 @@ mod tests {
 
     #[tokio::test]
     async fn renewals_end_at_their_limit_and_the_agent_is_told_once() {
-        let (leases, call) = (Leases::default(), Call::new(Arc::new(Granting), "memory", SessionToken::default()));
+        let leases = Leases::default();
+        let call = Call::new(Arc::new(Granting), "memory", SessionToken::default());
         leases.keep_for(Duration::ZERO, &call, (Held::Lock("l".into()), 1), Duration::from_secs(3));
         while leases.0.lock().values().all(|kept| kept.loss.is_none()) {
             tokio::time::sleep(Duration::from_millis(10)).await;

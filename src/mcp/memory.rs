@@ -127,7 +127,8 @@ pub(crate) struct SearchNodes {
 
 pub(crate) async fn search_nodes(call: Call, SearchNodes { query }: SearchNodes) -> ToolResult {
     let all = Arc::new(Graph::read(&call, None, usize::MAX).await?);
-    let (memory, text) = (all.clone(), query.clone());
+    let memory = all.clone();
+    let text = query.clone();
     if let Some(found) = off_thread(move || search::literal(&memory.graph, &text)).await? {
         return Ok(all.narrowed(found).limited(&call).into());
     }

@@ -42,17 +42,20 @@ pub(crate) fn ranked(graph: &Graph, text: &str, similar: &BTreeSet<String>) -> (
     let is_similar = |entity: usize| similar.contains(&graph.entities[entity].name);
     places.extend((0..graph.entities.len()).filter(|it| is_similar(*it)).map(|it| (it, None)));
 
-    let (mut order, mut best) = (Vec::new(), BTreeMap::<usize, Vec<String>>::new());
+    let mut order = Vec::new();
+    let mut best = BTreeMap::<usize, Vec<String>>::new();
     for (entity, observation) in places {
         order.extend((!best.contains_key(&entity)).then_some(entity));
         let text = observation.map(|it| &graph.entities[entity].observations[it]);
         best.entry(entity).or_default().extend(text.map(|it| Query::excerpt(query.as_ref(), it, EXCERPT_BYTES_MAX)));
     }
-    let (mut found, mut room) = (Graph::default(), FOUND_BYTES_MAX - size(&Graph::default()));
+    let mut found = Graph::default();
+    let mut room = FOUND_BYTES_MAX - size(&Graph::default());
     let mut fits = |bytes: usize| room.checked_sub(bytes + 1).map(|left| room = left).is_some();
     for index in order {
         let whole = &graph.entities[index];
-        let (name, entity_type) = (whole.name.clone(), whole.entity_type.clone());
+        let name = whole.name.clone();
+        let entity_type = whole.entity_type.clone();
         let part = Entity { name, entity_type, observations: best.remove(&index).unwrap_or_default() };
         // Nothing tells which observation has a similar meaning.
         if (is_similar(index) || size(whole) <= EXCERPT_BYTES_MAX) && fits(size(whole)) {
@@ -91,7 +94,8 @@ fn places(graph: &Graph) -> impl Iterator<Item = Place> {
 fn containing(graph: &Graph, query: &str) -> impl Iterator<Item = Place> {
     let lower = query.to_lowercase();
     places(graph).filter(move |(entity, observation)| {
-        let (entity, has) = (&graph.entities[*entity], |text: &str| text.to_lowercase().contains(&lower));
+        let entity = &graph.entities[*entity];
+        let has = |text: &str| text.to_lowercase().contains(&lower);
         observation.map_or_else(|| has(&entity.name) || has(&entity.entity_type), |it| has(&entity.observations[it]))
     })
 }

@@ -122,7 +122,8 @@ impl ServerHandler for Server {
         let mut result = match outcome {
             Ok(Answer { text, json }) => {
                 let mut result = CallToolResult::success(vec![ContentBlock::text(text)]);
-                (result.structured_content, result.is_error) = (Some(json), None);
+                result.structured_content = Some(json);
+                result.is_error = None;
                 result
             }
             Err(failure) => CallToolResult::error(vec![ContentBlock::text(failure.message)]),

@@ -172,7 +172,8 @@ impl Builder {
     /// Sets how much history the node keeps. With `None`, it keeps no history, and asks its peers about the past. That is
     /// the default for an [ephemeral](Builder::ephemeral) node.
     pub fn history(mut self, retention: Option<Retention>) -> Self {
-        (self.history, self.keeps_history) = (retention.unwrap_or_default(), Some(retention.is_some()));
+        self.history = retention.unwrap_or_default();
+        self.keeps_history = Some(retention.is_some());
         self
     }
 
@@ -260,7 +261,8 @@ impl Builder {
         if on {
             let [away_ms, leftovers_ms, departed_ms] = [5, 8, 10].map(|minutes| minutes * 60_000);
             // sled's file and its cache reach their size after about 50 flushes, which by default take an hour.
-            let (flush_ms, kept_log_bytes) = (10_000, 2 << 20);
+            let flush_ms = 10_000;
+            let kept_log_bytes = 2 << 20;
             self.limits = Limits { away_ms, leftovers_ms, departed_ms, flush_ms, kept_log_bytes, ..self.limits };
             // These lists keep a number of entries, whatever their age.
             self.limits = Limits { recent_changes: 4_096, audit_records: 256, signed_heads: 8, ..self.limits };
@@ -478,7 +480,8 @@ impl Builder {
         dir.iter().try_for_each(|dir| start.save(dir))?;
         let founds = restores || !known && !joins && !searches;
         let memory = MemoryBudget::new(self.memory_budget);
-        (self.limits.staged_bytes, self.limits.memory_bytes) = (memory.staged_bytes(), memory.bytes);
+        self.limits.staged_bytes = memory.staged_bytes();
+        self.limits.memory_bytes = memory.bytes;
         let config = self.config(dir.as_deref(), founds.then_some(cluster), set_aside.is_some());
         let replica = match checkpoint {
             Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
@@ -486,7 +489,9 @@ impl Builder {
         };
         let writer = checkpoints.map(|writer| writer.with_keys(checkpoint_keys));
         let monitor = self.assemble(replica, effects, (memory, disk_budget), (start, dir.as_ref()), writer.clone());
-        let (data, members, inner) = (&monitor.node, &monitor.members, &monitor.node.inner);
+        let data = &monitor.node;
+        let members = &monitor.members;
+        let inner = &monitor.node.inner;
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
 
         // From here on, an error drops the node, which stops it.
@@ -570,7 +575,8 @@ impl Builder {
             resolution_writes: crate::fleet::knowledge::replacement_writes,
         };
         let state = DataState::new(self.key_retention, extensions, dir.map(Arc::downgrade).unwrap_or_default());
-        let (keeper, alerting) = (Keeper::new(start, dir), Arc::<Alerting>::default());
+        let keeper = Keeper::new(start, dir);
+        let alerting = Arc::<Alerting>::default();
         let listeners = vec![state.clone().conflict_listener(), alerting.clone().conflict_listener()];
         let runtime = Runtime::new(replica, effects, listeners, Faults::new(self.chaos), memory, disk);
         let node = DataNode::new(Arc::new(runtime), state);
@@ -581,7 +587,8 @@ impl Builder {
             knowledge: Knowledge::new(&node, self.embeddings.clone()),
             services,
         };
-        let (members, checkpoints) = (Members::new(&node, keeper), Checkpoints::new(&node, writer));
+        let members = Members::new(&node, keeper);
+        let checkpoints = Checkpoints::new(&node, writer);
         Arc::new(Monitor { node, members, fleet, checkpoints, alerting, trends: Default::default() })
     }
 
@@ -658,7 +665,8 @@ impl Node {
     /// it is here.
     fn spawn_tasks(&self, key_age: Duration) {
         let Monitor { node, members, fleet, .. } = &**self.monitor();
-        let (monitor, supervisor) = (self.monitor(), node.supervisor());
+        let monitor = self.monitor();
+        let supervisor = node.supervisor();
         let announcer = members.clone();
         let parts =
             Parts { cache: fleet.cache.0.clone(), key_age, announce: Box::new(move || announcer.announce_again()) };
@@ -706,7 +714,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_that_joins_without_a_directory_is_ephemeral_and_keeps_no_history() {
-        let (first, dir) = (Node::builder().listen("127.0.0.1:0").start().await.unwrap(), tempfile::tempdir().unwrap());
+        let first = Node::builder().listen("127.0.0.1:0").start().await.unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let traits = |node: &Node| {
             let inner = &node.data().inner;
             (inner.replica.read().config().expiry.is_ephemeral, inner.effects.history.archive.keeps_history())

@@ -100,7 +100,8 @@ pub fn read(source: impl Read, bytes_max: u64) -> io::Result<Zeroizing<Vec<u8>>>
 
 /// Like [`encode_serde`](folkmoot_core::document::codec::encode_serde), for a value that contains a secret.
 pub(crate) fn encode(value: &impl Serialize) -> Zeroizing<Vec<u8>> {
-    let (mut size, config) = (SizeWriter::default(), bincode::config::standard());
+    let mut size = SizeWriter::default();
+    let config = bincode::config::standard();
     bincode::serde::encode_into_writer(value, &mut size, config).expect("all lists of keys have a known length");
     let mut bytes = Zeroizing::new(vec![0; size.bytes_written]);
     bincode::serde::encode_into_slice(value, &mut bytes, config).expect("the size was just measured");

@@ -57,7 +57,8 @@ async fn serve(req: ApiRequest) -> HandlerResult {
     let gateway = Arc::new(InProcess { req: req.clone(), seen, has_written: AtomicBool::new(false) });
     let server = Server::new(gateway.clone(), memory);
     let mut request = http::Request::new(Body::from(req.received()?.bytes().to_vec()));
-    (*request.method_mut(), *request.headers_mut()) = (Method::POST, req.headers.clone());
+    *request.method_mut() = Method::POST;
+    *request.headers_mut() = req.headers.clone();
     // The gate has checked `Host` and `Origin`.
     let mut response = server.answer(request, BODY_BYTES_MAX).await;
     if !gateway.has_written.load(Ordering::Relaxed) {
@@ -125,7 +126,8 @@ impl Gateway for InProcess {
 fn watch_step(event: &[u8]) -> Result<(Option<String>, WatchStep), Failure> {
     let text = String::from_utf8_lossy(event);
     let line = |start: &str| text.lines().find_map(|line| line.strip_prefix(start));
-    let (data, change) = (line("data: ").unwrap_or_default(), |event| WatchStep::Change(Box::new(event)));
+    let data = line("data: ").unwrap_or_default();
+    let change = |event| WatchStep::Change(Box::new(event));
     let step = match line("event: ") {
         Some("put") => serde_json::from_str(data).map(Event::Put).map(change),
         Some("delete") => serde_json::from_str(data).map(Event::Delete).map(change),

@@ -78,7 +78,8 @@ impl Descendants {
         let is_known = |entry: &Entry| self.seen.contains(&(entry.id, entry.start_s)) || self.is_in_group(entry.id);
         let belongs = |entry: &Entry| entry.parent == own || IS_PORTABLE && is_known(entry);
         let members = BTreeSet::from_iter(all.iter().filter(|entry| belongs(entry)).map(|entry| entry.id));
-        let (mut found, mut children) = (Vec::new(), BTreeMap::<i32, Vec<Entry>>::new());
+        let mut found = Vec::new();
+        let mut children = BTreeMap::<i32, Vec<Entry>>::new();
         for entry in all {
             match members.contains(&entry.id) && !members.contains(&entry.parent) {
                 true => found.push(entry),

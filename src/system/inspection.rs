@@ -38,7 +38,8 @@ impl Inspection {
         let dir = process.kernel_file("").ok_or("the inspection of a process needs Linux")?;
         let unread = |error| format!("cannot read {}: {error}", dir.display());
         let text = |name: &str| fs::read_to_string(dir.join(name)).map_err(unread);
-        let (status, limits) = (text("status")?, text("limits")?);
+        let status = text("status")?;
+        let limits = text("limits")?;
         let descriptors = fs::read_dir(dir.join("fd")).map_err(unread)?.flatten();
         let open: Vec<PathBuf> = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok()).collect();
         let program = fs::read_link(dir.join("exe")).map_err(unread)?.display().to_string();

@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn memory_is_counted_in_bytes_and_times_in_seconds() {
-        let (this, touched) = (Process::THIS, std::hint::black_box(vec![1_u8; 16 << 20]));
+        let this = Process::THIS;
+        let touched = std::hint::black_box(vec![1_u8; 16 << 20]);
         let plausible = touched.len() as u64..1 << 30;
         assert!([this.allocated_bytes(), this.resident_bytes()].iter().all(|it| plausible.contains(&it.unwrap())));
         assert!(this.virtual_bytes() > this.resident_bytes());

@@ -232,7 +232,8 @@ mod tests {
 
     #[test]
     fn a_poller_names_only_the_readable_sockets() {
-        let (poller, mut ready) = (Poller::new().unwrap(), Vec::new());
+        let poller = Poller::new().unwrap();
+        let mut ready = Vec::new();
         let mut pairs = [(); 3].map(|()| UnixStream::pair().unwrap());
         pairs[1].1.write_all(b"x").unwrap();
         pairs.iter().enumerate().for_each(|(index, pair)| poller.add(pair.0.as_fd(), index).unwrap());

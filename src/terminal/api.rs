@@ -191,7 +191,8 @@ mod tests {
     #[test]
     fn a_child_gets_complete_addresses_and_absolute_paths_but_no_secret() {
         let variables = |api: &str, ca_file: Option<&str>| {
-            let (url, connect_file) = (Some(api.to_owned()), None);
+            let url = Some(api.to_owned());
+            let connect_file = None;
             ApiArg { url, connect_file, ca_file: ca_file.map(PathBuf::from) }.variables(&Client::new(api).unwrap())
         };
         assert_eq!(variables("7201", None), [("FOLKMOOT_API", "http://127.0.0.1:7201".to_owned())]);

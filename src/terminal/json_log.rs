@@ -99,7 +99,8 @@ impl Visit for Record {
 }
 
 fn report_panic(panic: &PanicHookInfo<'_>) {
-    let (thread, backtrace) = (std::thread::current(), Backtrace::capture());
+    let thread = std::thread::current();
+    let backtrace = Backtrace::capture();
     let mut record = Record::new(Level::ERROR, &format!("thread '{}' {panic}", thread.name().unwrap_or("<unnamed>")));
     if backtrace.status() == BacktraceStatus::Captured {
         record.fields.insert("backtrace".to_owned(), backtrace.to_string().into());

@@ -78,12 +78,14 @@ where
         if self.is_json {
             return writer.write_str(&Record::of(event).line());
         }
-        let (mut message, mut fields) = (String::new(), String::new());
+        let mut message = String::new();
+        let mut fields = String::new();
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| match field.name() {
             "message" => message = format!("{value:?}"),
             name => fields += &format!(" {name}={value:?}"),
         });
-        let (level, target) = (event.metadata().level(), event.metadata().target());
+        let level = event.metadata().level();
+        let target = event.metadata().target();
         let (dim, colour, plain) = match (writer.has_ansi_escapes(), *level) {
             (false, _) => ("", "", ""),
             (true, Level::ERROR) => ("\x1b[2m", "\x1b[31m", "\x1b[0m"),

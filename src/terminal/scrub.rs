@@ -29,7 +29,8 @@ fn without_s3_details(text: &str) -> String {
 fn without_url_secrets(word: &str) -> String {
     let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
     let (rest, space) = rest.split_at(rest.trim_end().len());
-    let (query, at) = (rest.find('?'), rest.rfind('@'));
+    let query = rest.find('?');
+    let at = rest.rfind('@');
     let shown = match (at, query) {
         // The `@` belongs to the query, or the `?` belongs to the password.
         (Some(at), Some(query)) if query < at => HIDDEN.to_owned(),

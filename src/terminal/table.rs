@@ -78,7 +78,8 @@ impl Table {
 
     fn lines(&self, row: &[String], widths: &[usize]) -> Vec<String> {
         let mut lines = Vec::new();
-        let (mut top, mut left) = (0, 0);
+        let mut top = 0;
+        let mut left = 0;
         for (column, (cell, &room)) in row.iter().zip(widths).enumerate() {
             if self.wrapped.contains(&column) {
                 (top..).zip(wrap(cell, room)).for_each(|(line, piece)| place(&mut lines, line, left, piece));

@@ -65,7 +65,8 @@ impl Etcd {
     async fn exchange(&self, head: http::Request<()>, body: Bytes) -> Result<(Vec<u8>, http::HeaderMap), h2::Error> {
         let (response, mut stream) = self.0.clone().ready().await?.send_request(head, false)?;
         stream.send_data(body, true)?;
-        let ((head, mut body), mut reply) = (response.await?.into_parts(), Vec::new());
+        let (head, mut body) = response.await?.into_parts();
+        let mut reply = Vec::new();
         while let Some(data) = body.data().await.transpose()? {
             body.flow_control().release_capacity(data.len())?;
             reply.extend_from_slice(&data);

@@ -47,7 +47,8 @@ pub struct Server {
 impl Server {
     pub fn new(protocol: Protocol, url: &str) -> Self {
         let address = url.trim_start_matches("http://").trim_end_matches('/').to_owned();
-        let (request, ids) = (Request::Write, Ids::Random);
+        let request = Request::Write;
+        let ids = Ids::Random;
         Self {
             protocol,
             written: 0,
@@ -113,7 +114,8 @@ impl Server {
             }
             _ => try_join_all((0..clients).map(|_| self.greet())).await?,
         };
-        let (next, start) = (Cell::new(self.written), Instant::now());
+        let next = Cell::new(self.written);
+        let start = Instant::now();
         let all = try_join_all(connections.into_iter().map(|it| self.run_client(it, &next, start..start + length)));
         let times = tokio::time::timeout(length + REPLY_TIMEOUT, all).await??;
         let took = start.elapsed();
@@ -141,7 +143,8 @@ impl Server {
         let mut times = Vec::new();
         // Without a request, the turn would have a latency of zero.
         while (times.is_empty() || Instant::now() < turn.end) && next.get() < self.written_max {
-            let (n, now) = (next.replace(next.get() + 1), Instant::now());
+            let n = next.replace(next.get() + 1);
+            let now = Instant::now();
             let due = |rate| turn.start + Duration::from_secs(n - self.written).div_f64(rate);
             let mut before = self.rate.map_or(now, due);
             if before > now {

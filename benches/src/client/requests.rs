@@ -103,7 +103,8 @@ impl Request {
                 let first = n * BATCH_LEN;
                 for n in 0..BATCH_LEN {
                     let key = ids.of((first + n) % keys);
-                    let (before, value) = (if n == 0 { r#"{"writes":["# } else { "," }, &value[2..]);
+                    let before = if n == 0 { r#"{"writes":["# } else { "," };
+                    let value = &value[2..];
                     write!(body, r#"{before}{{"op":"put","collection":"bench","id":"{key}","#)?;
                     write!(body, r#""fields":{{"v":"{value}{n:02}"}}}}"#)?;
                 }
@@ -222,8 +223,8 @@ mod tests {
 
     #[test]
     fn the_random_ids_of_a_batch_are_different_and_far_apart() {
-        let (item, mut body) =
-            (Item { n: 7, key: "", value: "value", inbox: 0, keys: (u64::MAX, Ids::Random) }, Vec::new());
+        let item = Item { n: 7, key: "", value: "value", inbox: 0, keys: (u64::MAX, Ids::Random) };
+        let mut body = Vec::new();
         Request::Batch.format(Protocol::Folkmoot, item, &mut body, &mut Vec::new()).unwrap();
         let batch: serde_json::Value = serde_json::from_slice(&body).unwrap();
         let ids = Vec::from_iter(batch["writes"].as_array().unwrap().iter().map(|write| write["id"].as_str().unwrap()));

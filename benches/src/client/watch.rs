@@ -18,7 +18,8 @@ impl Server {
     /// Opens a watch at each of the addresses `others`. Then makes one write after the other, for the time `length`.
     /// Returns the delay of each write, and the total time.
     pub async fn watched(&mut self, others: &[String], length: Duration) -> Result<(Vec<Duration>, Duration), Error> {
-        let (server, others) = (self.clone(), others.to_vec());
+        let server = self.clone();
+        let others = others.to_vec();
         let thread = tokio::task::spawn_blocking(move || server.write_and_watch(&others, length));
         let result = thread.await.unwrap_or_else(|error| Err(io::Error::other(error)));
         let (times, took) =
@@ -30,7 +31,10 @@ impl Server {
     fn write_and_watch(&self, others: &[String], length: Duration) -> io::Result<(Vec<Duration>, Duration)> {
         let mut watches = others.iter().map(|other| watch(self.protocol, other)).collect::<io::Result<Vec<_>>>()?;
         let (mut writer, inbox) = connect(self.protocol, &self.address)?;
-        let (mut times, mut body, mut request, start) = (Vec::new(), Vec::new(), Vec::new(), Instant::now());
+        let mut times = Vec::new();
+        let mut body = Vec::new();
+        let mut request = Vec::new();
+        let start = Instant::now();
         while times.is_empty() || start.elapsed() < length {
             let n = self.written + times.len() as u64;
             let key = self.key(n);
@@ -59,7 +63,8 @@ fn connect(protocol: Protocol, address: &str) -> io::Result<(TcpStream, u16)> {
 
 /// Watches all keys, and waits until the server confirms the watch.
 fn watch(protocol: Protocol, address: &str) -> io::Result<TcpStream> {
-    let ((mut stream, inbox), mut out) = (connect(protocol, address)?, Vec::new());
+    let (mut stream, inbox) = connect(protocol, address)?;
+    let mut out = Vec::new();
     let confirmation = match protocol {
         Protocol::Folkmoot => {
             write!(out, "GET /v1/watch?prefix=bench/ HTTP/1.1\r\nhost: {address}\r\n\r\n")?;
@@ -92,7 +97,8 @@ fn watch(protocol: Protocol, address: &str) -> io::Result<TcpStream> {
 }
 
 fn read_until(stream: &mut TcpStream, is_complete: impl Fn(&[u8]) -> io::Result<bool>) -> io::Result<()> {
-    let (mut received, mut chunk) = (Vec::new(), [0; 4 << 10]);
+    let mut received = Vec::new();
+    let mut chunk = [0; 4 << 10];
     while !is_complete(&received)? {
         match stream.read(&mut chunk) {
             Ok(len @ 1..) if received.len() < RECEIVED_BYTES_MAX => received.extend_from_slice(&chunk[..len]),

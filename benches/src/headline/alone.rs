@@ -19,7 +19,8 @@ pub async fn batched_writes(run: &Run, sizes: Sizes, turn: &str, ids: Ids) -> Re
     let servers = Servers::start(Protocol::Folkmoot, 1, &run.dir().join(turn)).await?;
     settle();
     let mut client = servers.creator();
-    (client.request, client.ids) = (Request::Batch, ids);
+    client.request = Request::Batch;
+    client.ids = ids;
     let (times, took) = client.load(BATCH_CLIENTS, sizes.length).await?;
     servers.kill().await;
     Ok((times.len() as u64 * BATCH_LEN) as f64 / took.as_secs_f64())
@@ -33,11 +34,13 @@ pub async fn cached_reads(run: &Run, sizes: Sizes) -> Result<f64, Error> {
 }
 
 fn read_hits(node: &Node, sizes: Sizes) -> Result<f64, Error> {
-    let (cache, key) = (node.cache(), |n: usize| Key::new("bench", &format!("key-{}", n % sizes.samples)));
+    let cache = node.cache();
+    let key = |n: usize| Key::new("bench", &format!("key-{}", n % sizes.samples));
     for n in 0..sizes.samples {
         cache.put(&key(n).map_err(failed)?, &"x".repeat(100), &EntryOptions::default()).map_err(failed)?;
     }
-    let (start, mut count) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut count = 0;
     while start.elapsed() < sizes.length / sizes.rounds {
         black_box(cache.get(&key(count).map_err(failed)?).ok_or_else(|| failed("the cache has lost an entry"))?);
         count += 1;

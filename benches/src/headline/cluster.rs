@@ -35,7 +35,8 @@ pub async fn idle(cluster: &Driver, sizes: Sizes) -> Result<[f64; 2], Error> {
     };
     // A new cluster first writes its members and its checkpoints.
     sleep(2 * sizes.length).await;
-    let (before, start) = (read(processor_s)?, Instant::now());
+    let before = read(processor_s)?;
+    let start = Instant::now();
     sleep(3 * sizes.length).await;
     let used_s = median(read(processor_s)?.iter().zip(before).map(|(after, before)| after - before).collect());
     let memory = median(read(|id| Some(resident_bytes(id)? as f64 / 1e6))?);
@@ -43,7 +44,8 @@ pub async fn idle(cluster: &Driver, sizes: Sizes) -> Result<[f64; 2], Error> {
 }
 
 pub async fn vote_ms(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
-    let (client, mut times) = (cluster.node(0)?.client, Vec::new());
+    let client = cluster.node(0)?.client;
+    let mut times = Vec::new();
     let request = LockRequest { holder: "bench".to_owned(), lease_ms: 60_000, wait_ms: 0, request: None };
     for name in (0..sizes.samples).map(|n| format!("vote-{n}")) {
         let start = Instant::now();
@@ -55,12 +57,14 @@ pub async fn vote_ms(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
 }
 
 pub async fn notification_ms(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
-    let (clients, mut times) = (cluster.clients(), Vec::new());
+    let clients = cluster.clients();
+    let mut times = Vec::new();
     let failed = |error: &dyn std::fmt::Display| Error::Failed(format!("the watch failed: {error}"));
     let mut watch = clients[1].watch(WatchOptions { prefix: Some("news/".to_owned()), ..WatchOptions::default() });
     watch.step().await.map_err(|error| failed(&error))?;
     for n in 0..sizes.samples {
-        let (write, start) = ([documents::put("news/last", json!({ "n": n }))], Instant::now());
+        let write = [documents::put("news/last", json!({ "n": n }))];
+        let start = Instant::now();
         let event = async { timeout(TIMEOUT, watch.next()).await.map(|event| event.map(|_| start.elapsed())) };
         let (written, took) = tokio::join!(send(&clients[0], &write), event);
         written?;
@@ -74,7 +78,8 @@ pub async fn saved_by_patches(cluster: &Driver, sizes: Sizes) -> Result<f64, Err
     let set = || Write::Edits(vec![Edit::Set { field: "power_state".to_owned(), value: json!("stopped") }]);
     let whole = Vec::from_iter((0..sizes.samples).map(|n| machine("patched", n)));
     let patches = Vec::from_iter(whole.iter().map(|(address, _)| (address.clone(), set())));
-    let (client, mut bytes) = (cluster.node(0)?.client, Vec::new());
+    let client = cluster.node(0)?.client;
+    let mut bytes = Vec::new();
     for writes in [whole, patches] {
         let before = cluster.bytes_sent(0).await?.unwrap_or(0);
         for write in writes.chunks(1) {
@@ -97,11 +102,13 @@ pub async fn saved_by_compression(cluster: &Driver, sizes: Sizes) -> Result<f64,
 }
 
 pub async fn checkpoints(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
-    let (client, request) = (cluster.node(0)?.client, NewCheckpoint::default());
+    let client = cluster.node(0)?.client;
+    let request = NewCheckpoint::default();
     client.checkpoints().create(&request).await?;
     let mut rates = Vec::new();
     for round in 0..sizes.rounds {
-        let (start, mut count) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut count = 0;
         while start.elapsed() < sizes.length {
             send(&client, &[documents::put("news/last", json!({ "checkpoint": format!("{round}.{count}") }))]).await?;
             client.checkpoints().create(&request).await?;
@@ -131,7 +138,8 @@ pub async fn conflicts(cluster: &Driver, sizes: Sizes, ids: Ids) -> Result<[f64;
     let open = stream::iter(found.iter().map(String::as_str));
     open.map(resolve).buffer_unordered(RESOLVERS).try_for_each(|_| std::future::ready(Ok(()))).await?;
     cluster.wait_equal(TIMEOUT).await?;
-    let (resolved, left) = (start.elapsed(), open_conflicts(&cluster.node(2)?.client).await?.len());
+    let resolved = start.elapsed();
+    let left = open_conflicts(&cluster.node(2)?.client).await?.len();
     if (found.len(), left) != (sizes.contested, 0) {
         return Err(Error::Oracle(format!(
             "{} of {} conflicts were found, and {left} stay",
@@ -163,7 +171,8 @@ fn longest_hold_s(before: &Scrape, after: &Scrape) -> Option<f64> {
 }
 
 async fn open_conflicts(client: &Client) -> Result<Vec<String>, Error> {
-    let (mut ids, mut next) = (Vec::new(), Some(String::new()));
+    let mut ids = Vec::new();
+    let mut next = Some(String::new());
     while let Some(after) = next {
         let after = if after.is_empty() { "check=true".to_owned() } else { format!("after={after}") };
         let page: Conflicts = client.read(&format!("/v1/conflicts?status=open&limit=1000&{after}")).await?;
@@ -222,7 +231,8 @@ pub async fn send(client: &Client, writes: &[(Address, Write)]) -> Result<(), Er
 
 /// A document of 20 fields. Its ids, addresses and times are random, because those do not compress.
 fn machine(collection: &str, n: usize) -> (Address, Write) {
-    let (id, [a, b]) = (|| format!("{:032x}", rand::random::<u128>()), rand::random::<[u8; 2]>());
+    let id = || format!("{:032x}", rand::random::<u128>());
+    let [a, b] = rand::random::<[u8; 2]>();
     let time = || 1_800_000_000_000 + u64::from(rand::random::<u32>());
     let fields = json!({
         "name": format!("vm-{n}"), "uuid": id(), "disk": id(), "power_state": "running", "cpus": 1 << (n % 5),

@@ -55,7 +55,8 @@ impl Sizes {
 pub async fn headline(args: &HeadlineArgs, output: Output) -> Result<(), Error> {
     let mut page = Page::new(&args.run.out, "headline", "The main figures")?;
     let run = Run::new(&args.run, output)?;
-    let (sizes, mut rows) = (if run.tiny { Sizes::TINY } else { Sizes::FULL }, Vec::new());
+    let sizes = if run.tiny { Sizes::TINY } else { Sizes::FULL };
+    let mut rows = Vec::new();
     run.measure(measure(&run, sizes, &mut rows)).await;
     run.introduce(&mut page, "headline");
     targets::write(&mut page, &rows);
@@ -144,7 +145,8 @@ async fn heal(run: &Run, sizes: Sizes, name: &str, ids: Ids) -> Result<[f64; 4],
 
 /// Starts a cluster with the default settings and these flags, and waits for its voters.
 pub(super) async fn start(run: &Run, name: &str, nodes: usize, flags: &[String]) -> Result<Driver, Error> {
-    let (names, dir) = ((0..nodes).map(node_name).collect(), directory(Some(run.dir().join(name)))?.0);
+    let names = (0..nodes).map(node_name).collect();
+    let dir = directory(Some(run.dir().join(name)))?.0;
     let cluster =
         Driver::start(Plan { names, dir, host_report: true, flags: flags.to_vec(), ..Plan::default() }).await?;
     cluster.wait_for_quorum().await?;

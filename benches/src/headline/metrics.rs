@@ -58,13 +58,16 @@ async fn cost_of_write(node: &NodeInfo, span: Duration) -> Result<(f64, f64), Er
     let mut server = Server::new(Protocol::Folkmoot, &node.ready.api);
     // Short ids make a write cheaper, and the share of the metrics larger.
     server.ids = Ids::Ascending;
-    let (locks_before, before_s) = (locks().await?, processor_s(node)?);
+    let locks_before = locks().await?;
+    let before_s = processor_s(node)?;
     let writes = server.load(CLIENTS, span).await?.0.len() as f64;
     Ok(((processor_s(node)? - before_s) / writes, (locks().await? - locks_before) / writes))
 }
 
 async fn cost_of_read(node: &NodeInfo, path: &str, span: Duration) -> Result<f64, Error> {
-    let (start, before_s, mut reads) = (Instant::now(), processor_s(node)?, 0.0);
+    let start = Instant::now();
+    let before_s = processor_s(node)?;
+    let mut reads = 0.0;
     while start.elapsed() < span {
         node.client.get(path).await?;
         reads += 1.0;
@@ -75,7 +78,9 @@ async fn cost_of_read(node: &NodeInfo, path: &str, span: Duration) -> Result<f64
 /// The processor time in seconds for the metrics of one request, and for those of one use of the lock. The second loop
 /// takes the same steps as `Stopwatch` in `runtime/shared.rs`. Both loops run with warm caches and without contention.
 fn costs_of_updates(calls: u32) -> (f64, f64) {
-    let (metrics, timing, longest) = (Metrics::new(Vec::new), Mutex::new(Timing::default()), AtomicU64::new(0));
+    let metrics = Metrics::new(Vec::new);
+    let timing = Mutex::new(Timing::default());
+    let longest = AtomicU64::new(0);
     let request = each(calls, || {
         let took = Instant::now().elapsed();
         metrics.on_request(black_box("/v1/docs/{collection}/{id}"), black_box("PUT"), black_box(200), took);

@@ -36,7 +36,8 @@ async fn lose_all_hosts(run: &Run, sizes: Sizes, round: u32) -> Result<[Duration
     let filled_from = Instant::now();
     fill(&cluster, sizes).await?;
     // The loss depends on the time since the last shipment, so the moment is random.
-    let (end, mut acknowledged) = (Instant::now() + sizes.length.mul_f64(rand::random_range(0.5..1.0)), Vec::new());
+    let end = Instant::now() + sizes.length.mul_f64(rand::random_range(0.5..1.0));
+    let mut acknowledged = Vec::new();
     while Instant::now() < end {
         send(&client, &[documents::put("writes/last", json!({ "count": acknowledged.len() + 1 }))]).await?;
         acknowledged.push(Instant::now());

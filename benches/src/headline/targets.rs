@@ -36,7 +36,8 @@ pub fn row_by_ids(operation: &'static str, values: [Option<f64>; 2], unit: &'sta
 pub fn write(page: &mut Page, rows: &[Row]) {
     let cells = |it: &Row| {
         let shown = |value: f64| format!("{} {}", short(value), it.unit);
-        let (figure, old) = (it.value.map_or("not measured".to_owned(), shown), it.with_ascending_ids.map(shown));
+        let figure = it.value.map_or("not measured".to_owned(), shown);
+        let old = it.with_ascending_ids.map(shown);
         let verdict = it.is_reached.map_or("unknown", |is_reached| if is_reached { "met" } else { "missed" });
         vec![it.operation.to_owned(), figure, it.target.clone(), verdict.to_owned(), old.unwrap_or_default()]
     };

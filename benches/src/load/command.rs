@@ -144,7 +144,8 @@ impl Run<'_> {
             let outcome = self.phase(&name, Pace::Closed, writers, self.args.minutes / 20).await?;
             let ended = Instant::now();
             self.nodes.wait_equal().await?;
-            let (writes, took) = (outcome.latencies.of(WRITE).count(), outcome.took + ended.elapsed());
+            let writes = outcome.latencies.of(WRITE).count();
+            let took = outcome.took + ended.elapsed();
             let rate = Measurement::rate(format!("{name}: writes"), writes, took);
             maximum = maximum.max(rate.value);
             self.report.figures.push(rate);
@@ -177,7 +178,8 @@ impl Run<'_> {
         let succeeded = self.curve.last().map_or(0, |(_, outcome)| outcome.latencies.of(WRITE).count());
         let sent = self.curve.last().map_or(0, |(_, outcome)| outcome.writes_sent);
         // The product is rounded down, so the generator may have sent one more.
-        let (due, factor) = (sent.max((per_s * self.args.minutes.as_secs_f64()) as u64), p99_ms / unloaded_ms);
+        let due = sent.max((per_s * self.args.minutes.as_secs_f64()) as u64);
+        let factor = p99_ms / unloaded_ms;
         let level = |name, measure, noise| self.sampler.check_level(name, STEADY, measure, noise);
         self.report.criteria.extend([
             Criterion::new("80 %: every write succeeds", succeeded >= due, format!("{succeeded} of {due}")),
@@ -197,7 +199,8 @@ impl Run<'_> {
     }
 
     async fn overload(&mut self, maximum: f64) -> Result<(), Error> {
-        let (per_s, length) = (maximum * OVERLOAD_FACTOR, self.args.minutes / 10);
+        let per_s = maximum * OVERLOAD_FACTOR;
+        let length = self.args.minutes / 10;
         let outcome = self.phase("overload", Pace::Flood(per_s), usize::MAX, length).await?;
         let [writes, refused, reads] = [WRITE, REFUSED_WRITE, READ].map(|kind| outcome.latencies.of(kind));
         let sent = Measurement::rate("overload: writes sent", outcome.writes_sent, length);
@@ -214,7 +217,8 @@ impl Run<'_> {
         let LoadOutcome { failed_writes, failed_reads, first_failure, .. } = outcome;
         let first = first_failure.map(|failure| format!("; first failure: {failure}")).unwrap_or_default();
         let untested = if refused.count() == 0 { "; so refusals were not tested" } else { "" };
-        let (slowest, read_ms) = (writes.max().max(refused.max()), reads.percentile_ms(99));
+        let slowest = writes.max().max(refused.max());
+        let read_ms = reads.percentile_ms(99);
         self.report.criteria.extend([
             Criterion::new(
                 format!("overload: each write succeeds or gets `busy` within {} s", ANSWER_TIME_MAX.as_secs()),
@@ -236,7 +240,9 @@ impl Run<'_> {
     }
 
     async fn verify(&mut self) -> Result<(), Error> {
-        let (nodes, ledger, criteria) = (&self.nodes, &self.generator.ledger, &mut self.report.criteria);
+        let nodes = &self.nodes;
+        let ledger = &self.generator.ledger;
+        let criteria = &mut self.report.criteria;
         criteria.push(nodes.check_equal("the nodes become equal").await);
         criteria.push(ledger.check("no acknowledged write is lost", &nodes.clients).await);
         for node in 0..NODES {

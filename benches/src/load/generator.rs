@@ -74,7 +74,8 @@ pub struct Generator {
 
 impl Generator {
     pub async fn run(&self, phase: Phase) -> Result<LoadOutcome, Error> {
-        let (generator, (done, outcome)) = (self.clone(), tokio::sync::oneshot::channel());
+        let generator = self.clone();
+        let (done, outcome) = tokio::sync::oneshot::channel();
         // A runtime would wait for a blocking task, so Ctrl-C could not end the command.
         std::thread::spawn(move || done.send(Run::new(generator, phase).and_then(Run::finish)));
         let outcome = outcome.await.unwrap_or_else(|error| Err(io::Error::other(error)));
@@ -135,7 +136,9 @@ struct Run {
 
 impl Run {
     fn new(generator: Generator, phase: Phase) -> io::Result<Self> {
-        let (poller, mut lanes, mut slots) = (Poller::new()?, Vec::new(), Vec::new());
+        let poller = Poller::new()?;
+        let mut lanes = Vec::new();
+        let mut slots = Vec::new();
         let reads = phase.has_reads.then_some((false, Pace::Open(READS_PER_S), READ_CONNECTIONS));
         let sent_max = if phase.has_reads { u64::MAX } else { (generator.ledger.documents() / NODES) as u64 };
         for (writes, pace, connections) in reads.into_iter().chain([(true, phase.pace, phase.connections)]) {
@@ -150,12 +153,14 @@ impl Run {
         let mut random = vec![0_u8; LETTERS];
         rand::fill(&mut random[..]);
         let letters = random.into_iter().map(|byte| char::from(b'a' + byte % 26)).collect();
-        let (length, outcome) = (phase.length, LoadOutcome::default());
+        let length = phase.length;
+        let outcome = LoadOutcome::default();
         Ok(Self { generator, length, poller, lanes, slots, waiting: 0, letters, start: Instant::now(), outcome })
     }
 
     fn finish(mut self) -> io::Result<LoadOutcome> {
-        let (mut ready, mut scratch) = (Vec::new(), vec![0; 4 << 10]);
+        let mut ready = Vec::new();
+        let mut scratch = vec![0; 4 << 10];
         let end = self.length + DRAIN_TIME_MAX;
         while self.start.elapsed() < end {
             let next = self.send_due()?;
@@ -209,7 +214,8 @@ impl Run {
 
     fn on_answer(&mut self, slot: usize, answer: Answer) {
         let Some((due, document)) = self.slots[slot].request.take() else { return };
-        let (lane, latency) = (&mut self.lanes[self.slots[slot].lane], self.start.elapsed().saturating_sub(due));
+        let lane = &mut self.lanes[self.slots[slot].lane];
+        let latency = self.start.elapsed().saturating_sub(due);
         lane.free.push_back(slot);
         self.waiting -= 1;
         let kind = match (lane.writes, answer) {

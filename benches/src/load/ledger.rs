@@ -45,7 +45,8 @@ impl Ledger {
 
     /// Reads all documents of each node. Call this after the nodes have become equal.
     pub async fn check(&self, name: &str, clients: &[Client]) -> Criterion {
-        let (mut lost, mut extra) = (Vec::new(), Vec::new());
+        let mut lost = Vec::new();
+        let mut extra = Vec::new();
         for client in clients {
             let (lacks, exceeds) = match documents::read(client, COLLECTION).await {
                 Ok(documents) => self.compare(&documents),
@@ -64,7 +65,8 @@ impl Ledger {
 
     /// Returns the number of missing writes, and the number of unexpected writes.
     fn compare(&self, documents: &BTreeMap<String, Value>) -> (u64, u64) {
-        let (mut lost, mut extra) = (0, 0);
+        let mut lost = 0;
+        let mut extra = 0;
         for (id, writes) in self.0.lock().iter().enumerate() {
             let count = documents.get(&id.to_string()).and_then(|fields| fields[COUNTER].as_u64()).unwrap_or(0);
             lost += writes.acknowledged.saturating_sub(count);

@@ -91,7 +91,8 @@ impl Sampler {
         for file in plots.iter().map(String::as_str).chain([CURVE_FILE, TEXT_FILE, JSON_FILE]) {
             let _ = fs::remove_file(out.join(file));
         }
-        let (path, now) = (out.join("samples.jsonl"), Instant::now());
+        let path = out.join("samples.jsonl");
+        let now = Instant::now();
         Ok(Self {
             recent: Arc::default(),
             samples: Vec::new(),
@@ -113,7 +114,8 @@ impl Sampler {
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         self.recent.lock().0.clear();
-        (self.sampled, self.processor_s) = (Instant::now(), BTreeMap::new());
+        self.sampled = Instant::now();
+        self.processor_s = BTreeMap::new();
         let sampling = async {
             loop {
                 sleep(self.interval).await;
@@ -173,7 +175,8 @@ impl Sampler {
     pub async fn plot(&mut self) -> Result<(), Error> {
         self.plotted = Instant::now();
         let plots = MEASURES.map(|measure| {
-            let (title, unit) = (measure.title, measure.unit);
+            let title = measure.title;
+            let unit = measure.unit;
             let y = if unit == P99.unit { Axis::Log(unit) } else { Axis::Linear(unit) };
             let series = series(&self.samples.iter().collect::<Vec<_>>(), measure);
             (Lines { title, x: Axis::Linear("minutes"), y, series }, self.out.join(format!("{}.svg", measure.key)))
@@ -214,7 +217,8 @@ fn worst_growth(samples: &[&Sample], measure: Measure, noise: f64) -> Result<Gro
         if middle.len().min(last.len()) < VALUES_MIN.max(middle.len() / 2) {
             return Err(format!("{series}: too few samples: {}, and then {}", middle.len(), last.len()));
         }
-        let (middle, last) = (median(middle), median(last));
+        let middle = median(middle);
+        let last = median(last);
         Ok(Growth { series, middle, last, limit: middle * GROWTH_MAX + noise })
     };
     let all = series(samples, measure).into_iter().map(growth).collect::<Result<Vec<_>, String>>()?;

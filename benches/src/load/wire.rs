@@ -72,7 +72,9 @@ impl Connection {
 
 /// Returns `None` if the answer is incomplete. A node writes the names of headers in lower case.
 fn parse(answer: &str) -> Option<Answer> {
-    let (mut rest, mut length, mut may_retry) = (answer, None, false);
+    let mut rest = answer;
+    let mut length = None;
+    let mut may_retry = false;
     let body = loop {
         let (line, after) = rest.split_once('\n')?;
         if line == "\r" {

@@ -61,7 +61,8 @@ impl Report {
              Folkmoot and Redis keep all values in memory. etcd and NATS keep an index in memory, and read the values \
              from files.",
         );
-        let (filled, mb) = (format!("{} keys", short(self.sizes.memory_keys as f64)), |bytes: u64| bytes as f64 / 1e6);
+        let filled = format!("{} keys", short(self.sizes.memory_keys as f64));
+        let mb = |bytes: u64| bytes as f64 / 1e6;
         let cell = |bytes: Option<u64>| bytes.map(|bytes| format!("{} MB", short(mb(bytes)))).unwrap_or_default();
         let row = |it: &Memory| {
             vec![

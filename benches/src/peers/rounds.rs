@@ -85,7 +85,9 @@ const SYNCS_PER_ROUND: u64 = 100;
 /// Leaves out a system that fails in any round.
 pub async fn compare(run: &Run, comparison: &'static Comparison, running: &[Servers], sizes: Sizes) -> Compared {
     let mut players: Vec<Player> = comparison.entries.iter().filter_map(|it| Player::new(it, running, sizes)).collect();
-    let (mut rounds, count, length) = (Rounds::default(), players.len(), Duration::from_millis(sizes.turn_ms));
+    let mut rounds = Rounds::default();
+    let count = players.len();
+    let length = Duration::from_millis(sizes.turn_ms);
     for round in 0..sizes.rounds {
         run.say(&format!("{}: round {} of {}", comparison.title, round + 1, sizes.rounds));
         rounds.appends.extend(run.keep("the disk", sync::append(run.dir(), 128, SYNCS_PER_ROUND)).unwrap_or_default());
@@ -127,7 +129,8 @@ struct Rounds {
 impl Rounds {
     fn add(&mut self, server: usize, clients: usize, times: &[Duration], took: Duration) {
         let per_s = times.len() as f64 / took.as_secs_f64();
-        let (p50_ms, p99_ms) = (percentile_ms(times, 50), percentile_ms(times, 99));
+        let p50_ms = percentile_ms(times, 50);
+        let p99_ms = percentile_ms(times, 99);
         self.speeds.push((server, Speed { clients, per_s, p50_ms, p99_ms }));
     }
 
@@ -162,17 +165,21 @@ impl<'a> Player<'a> {
         let mut client = servers.client();
         // Each value contains the number of its write. A random start makes it differ from the stored value, because
         // a system may skip a write that changes nothing.
-        (client.request, client.keys, client.written) = (entry.request, sizes.keys, rand::random::<u32>().into());
+        client.request = entry.request;
+        client.keys = sizes.keys;
+        client.written = rand::random::<u32>().into();
         Some(Self { entry, servers, client, has_failed: false })
     }
 }
 
 /// Measures new nodes before and after each key is written once.
 pub async fn memory(run: &Run, systems: &[Protocol], sizes: Sizes) -> Vec<Memory> {
-    let (running, rest) = (start(run, systems, "memory", 1, 0).await, Duration::from_millis(sizes.rest_ms));
+    let running = start(run, systems, "memory", 1, 0).await;
+    let rest = Duration::from_millis(sizes.rest_ms);
     tokio::time::sleep(rest).await;
     let measure = async |servers: &Servers| {
-        let (system, name) = (servers.system, servers.system.name());
+        let system = servers.system;
+        let name = servers.system.name();
         let idle_bytes = run.keep("memory", servers.memory(resident_bytes))?;
         let idle_allocated_bytes = run.keep("memory", servers.memory(allocated_bytes))?;
         let filled = run.keep("memory", servers.client().fill(sizes.memory_keys).await);

@@ -29,15 +29,20 @@ type Backlogs = BTreeMap<String, Vec<f64>>;
 
 pub async fn measure(bench: &Bench<'_>, figures: &mut Vec<Measurement>) -> Result<(), Error> {
     let servers = bench.start(Protocol::Folkmoot).await?;
-    let (node, mut client) = (servers.driver()?.node(0)?.client, servers.creator());
+    let node = servers.driver()?.node(0)?.client;
+    let mut client = servers.creator();
     let fitting = metric(&node, "folkmoot_memory_budget_bytes").await? / 2.0 / DOCUMENT_BYTES;
-    (client.request, client.keys) = (Request::Batch, bench.args.documents.unwrap_or(fitting as u64).max(1));
+    client.request = Request::Batch;
+    client.keys = bench.args.documents.unwrap_or(fitting as u64).max(1);
     bench.output.say(format!("backlog: creating up to {} documents, and then overwriting them…", client.keys));
-    let (length, _busy) = (Duration::from_secs_f64(TURNS_PER_STAGE * bench.args.seconds), keep_a_core_busy());
-    let (mut rates, mut stages) = (Vec::new(), Vec::new());
+    let length = Duration::from_secs_f64(TURNS_PER_STAGE * bench.args.seconds);
+    let _busy = keep_a_core_busy();
+    let mut rates = Vec::new();
+    let mut stages = Vec::new();
     for stage in 1..=STAGES {
         let (loaded, backlogs) = tokio::join!(client.load(BATCH_CLIENTS, length), sample(&node, length));
-        let ((times, took), backlogs) = (loaded?, backlogs?);
+        let (times, took) = loaded?;
+        let backlogs = backlogs?;
         let name = format!("backlog: writes in stage {stage} of {STAGES}");
         let rate = Measurement::rate(name, times.len() as u64 * BATCH_LEN, took);
         let range = |(work, mb): (&String, &Vec<f64>)| format!("{work} {:.1} to {:.1} MB", lowest(mb), highest(mb));
@@ -68,7 +73,9 @@ fn judge(stages: &[Backlogs]) -> Vec<Measurement> {
 }
 
 async fn sample(node: &Client, length: Duration) -> Result<Backlogs, Error> {
-    let (mut backlogs, end, pause) = (Backlogs::new(), Instant::now() + length, length / SAMPLES_PER_STAGE);
+    let mut backlogs = Backlogs::new();
+    let end = Instant::now() + length;
+    let pause = length / SAMPLES_PER_STAGE;
     loop {
         let page = scrape(node).await?;
         let mut bytes = page.sums("folkmoot_backlog_bytes", &BTreeMap::new(), Some("work"));

@@ -99,7 +99,8 @@ impl Bench<'_> {
 
 pub async fn sustained(args: &SustainedArgs, output: Output) -> Result<(), Error> {
     let profile = args.program.as_deref().map_or_else(|| profile(output), profile_of);
-    let (data, mut figures) = (Scratch::new(args.dir.clone())?, Vec::new());
+    let data = Scratch::new(args.dir.clone())?;
+    let mut figures = Vec::new();
     // The run is long, so a failure does not discard the earlier figures.
     let ended = until_signal(Box::pin(measure(args, &data, &mut figures, output))).await;
     let answer = json!({

@@ -62,13 +62,16 @@ async fn take_turns(bench: &Bench<'_>, entries: &[Entry], rate: Option<f64>) -> 
             let Entry { name, system, ids, shares_client } = entries[index];
             let servers = bench.start(system).await?;
             let mut client = servers.creator();
-            (client.ids, client.shares_client, client.rate) = (ids, shares_client, rate);
+            client.ids = ids;
+            client.shares_client = shares_client;
+            client.rate = rate;
             let (times, took) = client.load(CLIENTS, Duration::from_secs_f64(bench.args.seconds)).await?;
             // A system that went on running would do its postponed work in the turn of another one.
             servers.kill().await;
             let writes = Measurement::rate(format!("{name}: writes"), times.len() as u64, took);
             let latency = Measurement::times(format!("{name}: latency {at}"), &times);
-            let (per_s, p99) = (writes.value, latency.p99.unwrap_or_default());
+            let per_s = writes.value;
+            let p99 = latency.p99.unwrap_or_default();
             bench.output.say(format!("round {}: {name}: {per_s:.0} writes per second, p99 {p99:.1} ms", round + 1));
             turns[index].0.push(writes);
             turns[index].1.push(latency);

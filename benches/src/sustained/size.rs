@@ -18,7 +18,8 @@ use crate::systems::{FIRST_KEY, metric};
 const NEW_FRACTION: u64 = 100;
 
 pub async fn memory(bench: &Bench<'_>, figures: &mut Vec<Measurement>) -> Result<(), Error> {
-    let (documents, pause) = (bench.documents(), Duration::from_secs_f64(bench.args.seconds));
+    let documents = bench.documents();
+    let pause = Duration::from_secs_f64(bench.args.seconds);
     for system in &bench.systems {
         let name = system.name();
         bench.output.say(format!("{name}: writing {documents} documents…"));
@@ -53,7 +54,8 @@ async fn longest_hold_ms(node: &Client, id: &str, pause: Duration) -> Result<f64
 /// Kills a node right after its last write. The time ends when the next process has returned that document. The files
 /// are still in the cache of the operating system.
 pub async fn start(bench: &Bench<'_>, figures: &mut Vec<Measurement>) -> Result<(), Error> {
-    let (documents, mut times) = (bench.documents(), Vec::new());
+    let documents = bench.documents();
+    let mut times = Vec::new();
     bench.output.say(format!("start: writing {documents} documents…"));
     let servers = bench.start(Protocol::Folkmoot).await?;
     let mut client = servers.creator();
@@ -61,7 +63,8 @@ pub async fn start(bench: &Bench<'_>, figures: &mut Vec<Measurement>) -> Result<
     for round in 0..bench.args.rounds {
         let new = if round == 0 { documents } else { documents.div_ceil(NEW_FRACTION) };
         client.write(new.div_ceil(BATCH_LEN)).await?;
-        let (last, cluster) = (client.key(client.written * BATCH_LEN - 1), servers.driver()?);
+        let last = client.key(client.written * BATCH_LEN - 1);
+        let cluster = servers.driver()?;
         cluster.apply(&Fault::Kill(0)).await?;
         let started = Instant::now();
         cluster.apply(&Fault::Start(0)).await?;
@@ -69,7 +72,8 @@ pub async fn start(bench: &Bench<'_>, figures: &mut Vec<Measurement>) -> Result<
         times.push(started.elapsed().as_secs_f64());
     }
     servers.kill().await;
-    let (name, slowest) = (format!("start with {documents} documents"), times.iter().copied().fold(0.0, f64::max));
+    let name = format!("start with {documents} documents");
+    let slowest = times.iter().copied().fold(0.0, f64::max);
     figures.extend([
         Measurement {
             samples: times.len() as u64,

@@ -58,7 +58,8 @@ async fn create_bucket(port: u16, nodes: usize) -> io::Result<usize> {
 async fn ask(port: u16, subject: &str, body: &str) -> io::Result<Value> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
     let inbox = stream.local_addr()?.port();
-    let (mut request, mut reply) = (Protocol::Nats.greeting(inbox), Vec::new());
+    let mut request = Protocol::Nats.greeting(inbox);
+    let mut reply = Vec::new();
     nats_request(&mut request, subject, inbox, body)?;
     stream.write_all(&request).await?;
     while stream.read_buf(&mut reply).await? > 0 {

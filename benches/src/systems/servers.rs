@@ -73,7 +73,8 @@ impl Servers {
     /// Like [`Self::client`], but it never writes a key twice.
     pub fn creator(&self) -> Server {
         let mut client = self.client();
-        (client.keys, client.written) = (u64::MAX, FIRST_KEY);
+        client.keys = u64::MAX;
+        client.written = FIRST_KEY;
         client
     }
 

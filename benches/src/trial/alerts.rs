@@ -71,7 +71,8 @@ impl Alerts {
                 alert.subject = name;
             }
         }
-        let (roles, now_ms) = (fleet.roles, wall_ms());
+        let roles = fleet.roles;
+        let now_ms = wall_ms();
         let firing = listed.alerts.iter().filter(|alert| alert.state == "firing").map(|alert| (alert, now_ms));
         let resolved = listed.resolved.iter().map(|alert| (alert, alert.at));
         for (alert, at_ms) in firing.chain(resolved).filter(|(_, at_ms)| *at_ms >= self.start_ms.get()) {

@@ -74,7 +74,8 @@ pub struct Fault {
 impl Fault {
     /// `owners` are the hosts that run VMs. Three outages and four kinds of hosts give all pairs in twelve rounds.
     pub fn of_round(round: usize, roles: Roles, voters: Vec<usize>, owners: &[usize]) -> Self {
-        let (active, turn) = (roles.active().len(), round / 4);
+        let active = roles.active().len();
+        let turn = round / 4;
         let pick = |hosts: &[usize], turn: usize| hosts.iter().copied().cycle().nth(turn);
         let down = match round % 4 {
             0 => pick(&voters, turn),

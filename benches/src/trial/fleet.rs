@@ -118,7 +118,8 @@ impl Fleet {
     /// Cuts each group, and the member that is off, from all other hosts. Then ends the earlier cuts. The ephemeral
     /// hosts are in no group.
     pub async fn isolate(&self, groups: &[&[usize]]) -> Result<(), Error> {
-        let (earlier, off) = (self.driver.links().cuts(), [self.roles.off()]);
+        let earlier = self.driver.links().cuts();
+        let off = [self.roles.off()];
         let rest = self.roles.active().filter(|host| !groups.iter().any(|it| it.contains(host)));
         let rest = Vec::from_iter(rest.chain(self.roles.ephemeral()));
         self.driver.apply(&Fault::partition(&[groups, &[&off[..], &rest[..]]].concat())).await?;

@@ -76,7 +76,8 @@ impl Merge {
             for (host, amount) in &side.planned {
                 match put(&fleet.clients[*host], self.id, side.value - amount, &side.options).await {
                     Ok(clock) => {
-                        (side.value, side.options.clock) = (side.value - amount, clock);
+                        side.value = side.value - amount;
+                        side.options.clock = clock;
                         side.writers.insert(*host);
                     }
                     Err(error) if error.may_retry() => {}
@@ -112,7 +113,9 @@ pub async fn check(merges: &[Merge], fleet: &Fleet, host: usize) -> Result<usize
     for merge in merges {
         let document: Value = fleet.clients[host].read(&path(merge.id)).await?;
         if !merge.accepts(&document) {
-            let ([one, other], base, value) = (&merge.sides, merge.base, merge.value());
+            let [one, other] = &merge.sides;
+            let base = merge.base;
+            let value = merge.value();
             let sum = format!("{} and {} with the base {base} give {value}", one.value, other.value);
             return Err(Error::Oracle(format!("{sum}, but {} shows {document}", name(host))));
         }

@@ -39,7 +39,8 @@ impl Network {
     }
 
     fn build(&self) -> Result<(), Error> {
-        let (router, device) = (self.router(), self.spaces.outside_device());
+        let router = self.router();
+        let device = self.spaces.outside_device();
         let [outside, gateway] = [OUTSIDE, GATEWAY].map(|index| self.spaces.address(index));
         ip(&format!("netns add {router}"))?;
         self.configure(&router, "net.ipv4.ip_forward=1")?;
@@ -61,7 +62,8 @@ impl Network {
             ip(&format!("-n {router} addr add {gateway} peer {address} dev peers{host}"))?;
             ip(&format!("route add {address} via {gateway}"))?;
         }
-        let (thin, private) = (self.roles.thin(), self.set(&self.roles.behind_nat()));
+        let thin = self.roles.thin();
+        let private = self.set(&self.roles.behind_nat());
         ip(&format!("netns exec {router} tc qdisc add dev peers{thin} {THIN}"))?;
         ip(&format!("netns exec {} tc qdisc add dev peers {THIN}", self.spaces.name(thin)))?;
         self.nft(&format!(

@@ -18,10 +18,13 @@ const SAMPLES_MIN: usize = 4;
 /// `state` completes the sentence "The trial …".
 pub fn write(trial: &Trial, state: &str) -> Result<Page, Error> {
     let Trial { args, journal, samples, .. } = trial;
-    let (roles, verdicts) = (trial.fleet.roles, journal.verdicts());
+    let roles = trial.fleet.roles;
+    let verdicts = journal.verdicts();
     let mut page = Page::new(&args.out, "trial", &format!("A trial of {} real nodes", args.nodes))?;
     page.paragraph(&format!("`folkmoot-bench trial` wrote this page after {:.1} minutes.", journal.minutes()));
-    let (off, private, thin) = (name(roles.off()), names(&roles.behind_nat()), name(roles.thin()));
+    let off = name(roles.off());
+    let private = names(&roles.behind_nat());
+    let thin = name(roles.thin());
     page.list(&[
         format!("The trial {state}."),
         format!("Off: {off}. Behind NAT: {private}. On a link of 1 Mbit/s: {thin}."),

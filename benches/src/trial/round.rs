@@ -118,7 +118,8 @@ impl Trial<'_> {
 
     async fn round(&self, round: usize) {
         let Self { fleet, journal, .. } = self;
-        let (start, length) = (Instant::now(), self.args.round());
+        let start = Instant::now();
+        let length = self.args.round();
         let until = |percent: u32| sleep_until(start + length * percent / 100);
         let voters = match fleet.voters().await {
             Ok(voters) => voters,
@@ -134,7 +135,8 @@ impl Trial<'_> {
             journal.settle(Oracle::Operation, async || merge.prepare(fleet).await.map(|()| 1)).await;
         }))
         .await;
-        let (spared, is_over) = (Cell::new(Some(fault.down)), Cell::new(false));
+        let spared = Cell::new(Some(fault.down));
+        let is_over = Cell::new(false);
         let faults = async {
             journal.step(self.take_down(&fault, round).await);
             until(5).await;
@@ -162,7 +164,8 @@ impl Trial<'_> {
     /// would leave the outcome of a request unknown.
     async fn load(&self, spared: &Cell<Option<usize>>, is_over: &Cell<bool>) {
         let Self { fleet, journal, .. } = self;
-        let (mut seconds, mut turns) = (interval(Duration::from_secs(1)), fleet.roles.active().cycle());
+        let mut seconds = interval(Duration::from_secs(1));
+        let mut turns = fleet.roles.active().cycle();
         seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for second in (0..).take_while(|_| !is_over.get()) {
             seconds.tick().await;
@@ -178,7 +181,8 @@ impl Trial<'_> {
 
     /// The host acknowledges a batch just before it goes down, with the weakest durability that must survive.
     async fn take_down(&self, fault: &Fault, round: usize) -> Result<(), Error> {
-        let (Self { fleet, journal, writes, .. }, host) = (self, fault.down);
+        let Self { fleet, journal, writes, .. } = self;
+        let host = fault.down;
         // The node forgets its alerts when it ends.
         self.alerts.poll(fleet, host, journal).await;
         self.alerts.on_fault(fault);
@@ -231,7 +235,8 @@ impl Trial<'_> {
         sleep_until(end).await;
         let discover = |host: usize| async move {
             // Without a voter, a node of a large cluster may have no link to the others on its side.
-            let (side, alone) = (fault.side_of(host), [host]);
+            let side = fault.side_of(host);
+            let alone = [host];
             let required = if fault.voters_reached(host) > 0 { side } else { &alone[..] };
             journal.settle(Oracle::Discovery, async || discovery::check(fleet, host, required, side).await).await;
         };
@@ -258,7 +263,8 @@ impl Trial<'_> {
 
     async fn check(&self, fault: &Fault, merges: &[Merge], round: usize) {
         let Self { fleet, journal, vms, .. } = self;
-        let (start, running) = (Instant::now(), &fleet.process_ids().into_keys().collect::<Vec<_>>());
+        let start = Instant::now();
+        let running = &fleet.process_ids().into_keys().collect::<Vec<_>>();
         let serving = &Vec::from_iter(fleet.roles.active().filter(|host| fleet.runs(*host)));
         let check_node = |host: usize| async move {
             tokio::join!(

@@ -65,9 +65,11 @@ impl Samples {
         let ids = fleet.process_ids();
         let counters = |id| Some([sent_bytes(id)? as f64 / 1e3, processor_s(id)? * 100.0]);
         let read = || ids.iter().filter_map(|(host, id)| Some((*host, counters(*id)?))).collect::<BTreeMap<_, _>>();
-        let (before, start) = (read(), Instant::now());
+        let before = read();
+        let start = Instant::now();
         sleep(length).await;
-        let (after, seconds) = (read(), start.elapsed().as_secs_f64());
+        let after = read();
+        let seconds = start.elapsed().as_secs_f64();
         let [traffic, processor] = [(0, TRAFFIC), (1, PROCESSOR)].map(|(index, measure)| {
             let rate = |host: &usize| Some((*host, (after.get(host)?[index] - before.get(host)?[index]) / seconds));
             self.add(measure, ids.keys().filter_map(rate), journal)

@@ -43,8 +43,8 @@ struct Lane {
 
 impl Writes {
     pub fn new(steps: Vec<Vec<(Address, Write)>>, roles: Roles) -> Self {
-        let (steps, lanes) =
-            (RefCell::new(steps.into_iter().cycle()), roles.active().map(|_| Lane::default()).collect());
+        let steps = RefCell::new(steps.into_iter().cycle());
+        let lanes = roles.active().map(|_| Lane::default()).collect();
         Self { steps, lanes, expected: RefCell::default(), uncertain: RefCell::default() }
     }
 
@@ -103,12 +103,14 @@ impl Writes {
 
     /// Compares all documents of one node. No batch may be on its way.
     pub async fn check(&self, fleet: &Fleet, host: usize) -> Result<usize, Error> {
-        let (mut checked, mut wrong) = (0, Vec::new());
+        let mut checked = 0;
+        let mut wrong = Vec::new();
         let collections: Vec<String> = self.expected.borrow().keys().cloned().collect();
         for collection in collections {
             let stored = documents::read(&fleet.clients[host], &collection).await?;
             for (id, fields) in &self.expected.borrow()[&collection] {
-                let (document, found) = (format!("{collection}/{id}"), stored.get(id).unwrap_or(&Value::Null));
+                let document = format!("{collection}/{id}");
+                let found = stored.get(id).unwrap_or(&Value::Null);
                 if !self.uncertain.borrow().contains(&document) {
                     checked += 1;
                     let differs = fields.iter().find(|(field, value)| !is_same(value, &found[*field]));

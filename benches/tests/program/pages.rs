@@ -10,7 +10,8 @@ use crate::harness::{Ended, run};
 
 /// Runs a benchmark with its page in `dir/out`. Checks that it leaves no data behind.
 async fn bench(name: &str, dir: &Path, variables: &[(&str, &str)]) -> Ended {
-    let (out, data) = (format!("--out={}/out", dir.display()), format!("--dir={}/data", dir.display()));
+    let out = format!("--out={}/out", dir.display());
+    let data = format!("--dir={}/data", dir.display());
     let args = ["--json", name, "--tiny", &out, &data];
     let ended = run(&args, variables).await;
     assert_eq!(fs::read_dir(dir.join("data")).unwrap().count(), 0, "{ended:?}");

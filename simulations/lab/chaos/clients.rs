@@ -92,11 +92,13 @@ impl Clients {
 
     /// Runs the workload of the scenario.
     pub async fn run(self: &Arc<Self>, plan: &Plan, lag: Duration) {
-        let (workload, nodes) = (&plan.scenario.workload, self.nodes.len());
+        let workload = &plan.scenario.workload;
+        let nodes = self.nodes.len();
         let mut generator = WorkloadGenerator::new(workload, plan.seed);
         let mut rng = Rng::of(plan.seed, "clients");
         let mut at_us = workload.from.us();
-        let (mut number, mut tasks) = (0u64, JoinSet::new());
+        let mut number = 0u64;
+        let mut tasks = JoinSet::new();
         while workload.rate > 0.0 && at_us < workload.until.us() {
             sleep_until(self.start + lag + Duration::from_micros(at_us)).await;
             at_us += rng.gap(1e6 / workload.rate).max(1);
@@ -164,7 +166,8 @@ impl Clients {
 
     async fn write(&self, job: Job, node: &Client) {
         let began = Instant::now();
-        let (id, Transaction { writes, durability, increments, .. }) = (&job.id, &job.transaction);
+        let id = &job.id;
+        let Transaction { writes, durability, increments, .. } = &job.transaction;
         let level = level(*durability);
         self.note(job.node, What::Write, format!("{id}: {} writes, {level}", writes.len() + 1));
         let marker = put(&format!("{MARKERS}/{id}"), json!({ "by": node_name(job.node) }));
@@ -196,7 +199,8 @@ impl Clients {
 
     /// Deletes the marker of this job.
     async fn remove(&self, job: &Job, node: &Client) {
-        let (began, what) = (Instant::now(), format!("removal of {}", job.id));
+        let began = Instant::now();
+        let what = format!("removal of {}", job.id);
         self.note(job.node, What::Write, what.clone());
         let path = format!("/v1/docs/{MARKERS}/{}?durability=local", job.id);
         let removal = outcome(&node.delete(&path).await);
@@ -209,8 +213,8 @@ impl Clients {
     /// Reads the marker at a random node, and sends the clock of the write. The node must return the marker or refuse
     /// the read.
     async fn read_elsewhere(&self, Job { id, node, elsewhere, .. }: &Job, clock: String) {
-        let (path, options) =
-            (format!("/v1/docs/{MARKERS}/{id}"), RequestOptions { clock: Some(clock), ..RequestOptions::default() });
+        let path = format!("/v1/docs/{MARKERS}/{id}");
+        let options = RequestOptions { clock: Some(clock), ..RequestOptions::default() };
         let answer = self.nodes[*elsewhere].send(reqwest::Method::GET, &path, None, &options).await;
         let (what, saw) = match answer {
             Ok(_) => (What::Read, "is there"),
@@ -221,7 +225,8 @@ impl Clients {
         let mut history = self.history.lock();
         history.reads += 1;
         if what == What::Alert {
-            let (node, elsewhere) = (node_name(*node), node_name(*elsewhere));
+            let node = node_name(*node);
+            let elsewhere = node_name(*elsewhere);
             history
                 .stale
                 .push(format!("{id} was written at {node}, but is missing at {elsewhere} in the same session"));

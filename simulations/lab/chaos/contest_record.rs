@@ -49,7 +49,8 @@ pub struct ContestMetrics {
 impl ContestRecord {
     pub fn evaluate(&self) -> Vec<Verdict> {
         let fence = &self.fence;
-        let (grants, takeovers) = (fence.lease_periods.len(), fence.takeovers().count());
+        let grants = fence.lease_periods.len();
+        let takeovers = fence.takeovers().count();
         let stops = fence.lease_periods.values().filter(|period| stopped(period)).count();
         vec![
             Verdict::new("one holder at a time", grants, fence.overlaps()),
@@ -66,7 +67,8 @@ impl ContestRecord {
     fn tokens(&self) -> Vec<String> {
         let back = self.fence.takeovers().filter(|(before, after)| after.from_us <= before.from_us);
         let back = back.map(|(before, after)| {
-            let (first, second) = (after.worker, before.worker);
+            let first = after.worker;
+            let second = before.worker;
             format!("w{first} got the token {} before w{second} got {}", after.token, before.token)
         });
         back.chain(self.fence.twice.iter().cloned()).collect()
@@ -87,7 +89,8 @@ impl ContestRecord {
     /// Checks the late writes. A worker that was paused must attempt a late write, which tests the fence. No other
     /// worker may write late.
     fn late(&self) -> Vec<String> {
-        let (fence, mut wrong) = (&self.fence, Vec::new());
+        let fence = &self.fence;
+        let mut wrong = Vec::new();
         for (LeasePeriod { worker, token, warned_us, continued_us, .. }, _) in
             fence.takeovers().filter(|(t, _)| stopped(t))
         {
@@ -147,8 +150,8 @@ impl ContestMetrics {
             None => "the owner never learned of the loss".to_owned(),
         };
         let since = |ms: Option<f64>, what: &str| ms.map_or(String::new(), |ms| format!("{ms:.0} ms after {what}"));
-        let (hurt, end) =
-            (since(self.hurt_to_takeover_ms, "the fault"), since(self.end_to_takeover_ms, "the lease's end"));
+        let hurt = since(self.hurt_to_takeover_ms, "the fault");
+        let end = since(self.end_to_takeover_ms, "the lease's end");
         let taken = if end.is_empty() {
             "no worker took over".to_owned()
         } else {

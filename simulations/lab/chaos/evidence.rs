@@ -94,7 +94,8 @@ impl Evidence {
                 Some(field) => format!("set {}", json!({ field: sibling.value })),
                 None => format!("set {}", sibling.value),
             };
-            let (at_us, document) = (sibling.at.saturating_sub(began.0.ms()) * 1_000, conflict.document.clone());
+            let at_us = sibling.at.saturating_sub(began.0.ms()) * 1_000;
+            let document = conflict.document.clone();
             Some(Written { at_us, node, document, change, origin: Some(Origin { writer: node, ..Origin::default() }) })
         });
         // A deletion is no sibling, but the history has it.
@@ -106,7 +107,8 @@ impl Evidence {
 pub async fn all_writes(driver: &Driver, began: Time) -> Result<Vec<Written>, String> {
     let client = driver.running().into_iter().next().ok_or("no node is running")?.client;
     let unreadable = |error: folkmoot_client::Error| format!("cannot read the history of the run: {error}");
-    let (mut writes, mut query) = (Vec::new(), json!({ "from": began.to_string(), "limit": 1_000 }));
+    let mut writes = Vec::new();
+    let mut query = json!({ "from": began.to_string(), "limit": 1_000 });
     loop {
         let page = client.call::<RecentChanges>(Method::GET, "/v1/changes", &query).await;
         let page = page.map_err(unreadable)?;

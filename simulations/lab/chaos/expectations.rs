@@ -148,7 +148,8 @@ pub struct End<'a> {
 impl End<'_> {
     /// `None` for `converged`, which [`deadlines`] checks.
     pub async fn check(&self, expect: &Expect) -> Option<Verdict> {
-        let (name, nodes) = (format!("expected: {}", name_of(expect.oracle)), self.stage.driver.running().len());
+        let name = format!("expected: {}", name_of(expect.oracle));
+        let nodes = self.stage.driver.running().len();
         let wrong = match expect.oracle {
             Expectation::Converged => return None,
             Expectation::NoConflicts => {
@@ -204,7 +205,8 @@ impl End<'_> {
     }
 
     async fn has_best_voters(&self) -> Result<(), String> {
-        let (nodes, Scenario { network, cluster, .. }) = (self.stage.driver.running(), self.scenario);
+        let nodes = self.stage.driver.running();
+        let Scenario { network, cluster, .. } = self.scenario;
         let client = self.stage.first().map_err(|error| error.to_string())?.client;
         let chosen = client.members().voters().await.map_err(|error| error.to_string())?.voters;
         let members = nodes.iter().map(|node| voters::Member {

@@ -139,7 +139,8 @@ impl Request {
                 node.locks().get(name).await.map(|it| Answer::Lock { token: it.token, holder: it.holder })
             }
             Self::Write { value, test } => {
-                let (path, body) = (format!("/v1/docs/{name}?durability=quorum"), patch(value, test.as_deref()));
+                let path = format!("/v1/docs/{name}?durability=quorum");
+                let body = patch(value, test.as_deref());
                 let answer = node.send(Method::PATCH, &path, Some(body), &RequestOptions::default()).await?;
                 Ok(Answer::Written { version: node.parse::<Receipt>(&answer)?.version })
             }

@@ -67,7 +67,8 @@ impl Source {
         let wrong = |ScenarioError { line, cause }| Error::Usage(format!("{}:{line}: {cause}", self.name));
         let mut scenario = Scenario::parse(&self.text).map_err(wrong)?;
         if !scenario.has_workload() || setting.has_command && !scenario.workload.is_in_file {
-            (scenario.workload.rate, scenario.workload.until) = (0.0, Millis(0));
+            scenario.workload.rate = 0.0;
+            scenario.workload.until = Millis(0);
         }
         if let Some((keys, cause)) = refusal(&scenario, setting) {
             return Err(wrong(ScenarioError::at(&self.text, &keys, cause)));
@@ -89,7 +90,8 @@ pub fn has_kind(scenario: &Scenario, kind: Kind) -> bool {
 
 /// The keys of the first part that acts on single packets.
 pub fn needs_packets(scenario: &Scenario) -> Option<String> {
-    let (network, usual) = (&scenario.network, Network::default());
+    let network = &scenario.network;
+    let usual = Network::default();
     let settings = [
         ("jitter_ms", network.jitter_ms != usual.jitter_ms && network.jitter_ms > 0.0),
         ("loss", network.loss > 0.0),
@@ -105,7 +107,8 @@ pub fn needs_packets(scenario: &Scenario) -> Option<String> {
 
 fn refusal(scenario: &Scenario, setting: &Setting) -> Option<Refusal> {
     let root = || {
-        let (keys, obstacle) = (needs_packets(scenario)?, setting.obstacle.as_ref()?);
+        let keys = needs_packets(scenario)?;
+        let obstacle = setting.obstacle.as_ref()?;
         let cause = "this line acts on single packets, so each node needs its own network";
         Some((keys, format!("{cause}, but {obstacle}. Remove the line, or use `sudo` on Linux")))
     };
@@ -118,7 +121,8 @@ fn only_simulated(what: &str, reason: &str) -> String {
 }
 
 fn refused_setting(scenario: &Scenario) -> Option<Refusal> {
-    let (Scenario { network, disk, cluster, limits, extra_faults, .. }, usual) = (scenario, Cluster::default());
+    let Scenario { network, disk, cluster, limits, extra_faults, .. } = scenario;
+    let usual = Cluster::default();
     let new = "real nodes begin as a new cluster, and are all ready before the run";
     let settings = [
         ("extra_faults", *extra_faults == Some(true), "it injects only the faults of the scenario"),

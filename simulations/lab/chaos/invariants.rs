@@ -105,7 +105,8 @@ impl<'a> Invariants<'a> {
     }
 
     fn check(&self, node: usize, documents: &Documents, due: &[When]) {
-        let (at_us, mut results) = (self.start.elapsed().as_micros() as u64, self.results.lock());
+        let at_us = self.start.elapsed().as_micros() as u64;
+        let mut results = self.results.lock();
         for (invariant, checks) in self.scenario.invariants.iter().zip(results.iter_mut()) {
             if checks.breach.is_some() || !due.contains(&invariant.when) {
                 continue;
@@ -159,7 +160,8 @@ async fn written_since(
 
 /// All conflicts that a node lists.
 pub async fn conflicts(client: &Client) -> Result<Vec<Conflict>, Error> {
-    let (mut all, mut filter) = (Vec::new(), ConflictFilter::default());
+    let mut all = Vec::new();
+    let mut filter = ConflictFilter::default();
     loop {
         let page = client.conflicts().list(&filter, PAGE_LEN).await?;
         all.extend(page.items);

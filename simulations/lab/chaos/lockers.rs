@@ -89,7 +89,8 @@ impl Lockers {
             PendingRequest::Read => Request::ReadLock,
             PendingRequest::Acquire { request, lease_ms, wait_ms, .. } => {
                 // With this name, each answer that shows a holder also shows which request got the lock.
-                let (holder, request) = (format!("client-{client}-{request}"), Some(format!("{request:032x}")));
+                let holder = format!("client-{client}-{request}");
+                let request = Some(format!("{request:032x}"));
                 Request::Acquire(LockRequest { holder, lease_ms, wait_ms, request })
             }
         };
@@ -210,7 +211,8 @@ impl State {
     }
 
     fn failed(&mut self, Asked { client, lock, pending, .. }: Asked, error: &folkmoot_client::Error) {
-        let (status, place) = (error.status(), (client, lock));
+        let status = error.status();
+        let place = (client, lock);
         match status {
             Some(503) => self.no_quorum += 1,
             Some(400..500) => self.refused += 1,

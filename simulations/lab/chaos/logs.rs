@@ -27,11 +27,14 @@ pub fn count_waits(driver: &Driver, node: usize) -> usize {
 
 /// The leases so far. `began` is the start of the run.
 pub fn leases(driver: &Driver, began: Time) -> Leases {
-    let (mut all, mut leases, target) = (Vec::new(), Leases::default(), format!(" DEBUG {}: ", LeaseNews::LOG_TARGET));
+    let mut all = Vec::new();
+    let mut leases = Leases::default();
+    let target = format!(" DEBUG {}: ", LeaseNews::LOG_TARGET);
     for node in 0..driver.plan().names.len() {
         all.extend(read(driver, node).lines().filter_map(|line| {
             let (time, news) = line.split_once(&target)?;
-            let (time, news) = (time.parse::<Time>().ok()?, serde_json::from_str::<LeaseNews>(news).ok()?);
+            let time = time.parse::<Time>().ok()?;
+            let news = serde_json::from_str::<LeaseNews>(news).ok()?;
             Some((time, node, news))
         }));
     }

@@ -64,7 +64,8 @@ impl<'a> Observer<'a> {
     }
 
     pub async fn look(&self) {
-        let (driver, nodes) = (&self.stage.driver, self.stage.driver.running());
+        let driver = &self.stage.driver;
+        let nodes = self.stage.driver.running();
         for ended in driver.take_ended() {
             let text = format!("{} ended unexpectedly ({})", ended.name, ended.status);
             let mut observations = self.observations.lock();
@@ -92,7 +93,8 @@ impl<'a> Observer<'a> {
         if expects(Expectation::NoConflicts) && self.observations.lock().conflict.is_none() {
             self.read_counters(node).await;
             if let Ok(page) = node.client.conflicts().list(&ConflictFilter::default(), 1).await {
-                let (found, mut observations) = (page.items.into_iter().next(), self.observations.lock());
+                let found = page.items.into_iter().next();
+                let mut observations = self.observations.lock();
                 observations.conflict =
                     observations.conflict.take().or(found.map(|it| (node.index, self.now_us(), it)));
             }
@@ -161,7 +163,8 @@ impl<'a> Observer<'a> {
 
     /// Judges the node processes.
     pub fn verdicts(&self) -> Vec<Verdict> {
-        let (observations, nodes) = (self.observations.lock(), self.stage.driver.nodes().len());
+        let observations = self.observations.lock();
+        let nodes = self.stage.driver.nodes().len();
         let noticed = Verdict::new("a split is noticed", observations.notices, observations.unnoticed.clone());
         let others = [
             Verdict::new("no node ends by itself", nodes, observations.deaths.clone()),

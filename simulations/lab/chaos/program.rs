@@ -88,8 +88,11 @@ impl Program {
         let failed = |error| Error::Failed(format!("cannot start the command: {error}"));
         let (process, mut guard, printed) = start_guard(node, api).map_err(failed)?;
         guard.send(&Assignment { command: self.words.clone(), report: None }).await;
-        let ((orders, received), (ends, ended)) = (mpsc::channel(1), watch::channel(None));
-        let (lines, start, output) = (Arc::<Mutex<Lines>>::default(), self.start, self.output);
+        let (orders, received) = mpsc::channel(1);
+        let (ends, ended) = watch::channel(None);
+        let lines = Arc::<Mutex<Lines>>::default();
+        let start = self.start;
+        let output = self.output;
         let shown = self.tasks.spawn(show(printed, node, lines.clone(), start, output));
         let api = api.to_owned();
         self.tasks.spawn(async move {
@@ -257,9 +260,11 @@ async fn follow(mut guard: Channel, mut orders: mpsc::Receiver<Order>) -> Ending
 
 /// Prints each line with the name of the node, and keeps some lines.
 async fn show(printed: pipe::Receiver, node: usize, lines: Arc<Mutex<Lines>>, start: Instant, output: Output) {
-    let (mut printed, mut bytes) = (BufReader::new(printed), Vec::new());
+    let mut printed = BufReader::new(printed);
+    let mut bytes = Vec::new();
     while (&mut printed).take(LINE_BYTES_MAX).read_until(b'\n', &mut bytes).await.is_ok_and(|read| read > 0) {
-        let (line, at) = (String::from_utf8_lossy(&bytes).trim_end().to_owned(), start.elapsed());
+        let line = String::from_utf8_lossy(&bytes).trim_end().to_owned();
+        let at = start.elapsed();
         bytes.clear();
         output.say(progress(at, &format!("{} | {line}", node_name(node))));
         lines.lock().keep(at, node, line);

@@ -81,7 +81,8 @@ impl Report {
         self.unknown = history.markers.values().filter(|marker| marker.acknowledged.is_none()).count();
         self.acknowledged = history.markers.len() - self.unknown;
         self.refused = history.refused;
-        (self.write_p50_ms, self.write_p99_ms) = (percentile_ms(&history.took, 50), percentile_ms(&history.took, 99));
+        self.write_p50_ms = percentile_ms(&history.took, 50);
+        self.write_p99_ms = percentile_ms(&history.took, 99);
         let (entries, dropped) = history.trace.into_entries();
         self.entries.extend(entries);
         self.entries_dropped = dropped;
@@ -96,7 +97,8 @@ impl Report {
         }
         self.entries.push(entry(end_us, 0, What::Event, "the run is over, and all nodes were checked"));
         self.entries.sort_by_key(|entry| entry.at_us);
-        (self.verdicts, self.took_us) = (verdicts, end_us);
+        self.verdicts = verdicts;
+        self.took_us = end_us;
     }
 
     pub fn wrong(&self) -> impl Iterator<Item = &Verdict> {
@@ -113,7 +115,8 @@ impl Report {
 
     /// The data for the HTML report, in the simulator's format. The extra field `lab` holds the lab's own results.
     fn page_data(&self) -> Json {
-        let (mut lab, plan) = (json!(self), &self.plan);
+        let mut lab = json!(self);
+        let plan = &self.plan;
         lab["checks"] = lab["verdicts"].take();
         json!({
             "scenario": self.scenario,
@@ -250,7 +253,8 @@ impl Series {
 impl Spread {
     fn of(figure: &'static str, mut all_ms: Vec<f64>) -> Option<Self> {
         all_ms.sort_by(f64::total_cmp);
-        let (min_ms, max_ms) = (*all_ms.first()?, *all_ms.last()?);
+        let min_ms = *all_ms.first()?;
+        let max_ms = *all_ms.last()?;
         Some(Self { figure, count: all_ms.len(), min_ms, p50_ms: all_ms[all_ms.len() / 2], max_ms })
     }
 }

@@ -102,7 +102,8 @@ struct Director<'a> {
 }
 
 pub async fn run(plan: &Plan, options: &Options<'_>) -> Result<Report, Error> {
-    let (scenario, timeline) = (&plan.scenario, &Timeline::of(plan));
+    let scenario = &plan.scenario;
+    let timeline = &Timeline::of(plan);
     let Scenario { name, cluster, .. } = scenario;
     options
         .output
@@ -224,7 +225,8 @@ impl<'a> Director<'a> {
     /// Starts the copies, and begins the time of the scenario when each has reached its node, or has ended. Otherwise
     /// the faults could be over before a slow program has begun to work.
     async fn start_commands(&mut self) -> Result<(), Error> {
-        let (run, mut awaited) = (self.run, Vec::new());
+        let run = self.run;
+        let mut awaited = Vec::new();
         for node in run.stage.driver.running() {
             self.report.entries.push(entry(0, node.index, What::Start, "serves"));
             if !run.options.command.is_empty() {
@@ -246,7 +248,8 @@ impl<'a> Director<'a> {
             }
         }
         self.missed.extend(awaited.iter().map(|(_, node)| {
-            let (node, seconds) = (node_name(node.index), START_TIME.as_secs());
+            let node = node_name(node.index);
+            let seconds = START_TIME.as_secs();
             format!("the command of {node} sent no request to $FOLKMOOT_API within {seconds} s, so it was not tested")
         }));
         self.lag = run.start.elapsed();
@@ -256,7 +259,8 @@ impl<'a> Director<'a> {
 
     /// Gives a fault the node of its role. If nobody has had the lock yet, the scenario waits.
     async fn find_holder(&mut self, index: usize, fault: &Fault, name: &str) -> bool {
-        let (run, since) = (self.run, Instant::now());
+        let run = self.run;
+        let since = Instant::now();
         loop {
             if let Some(lease) = run.leases().of_role(name, run.now_us()) {
                 self.plan.scenario.faults[index] = fault.at_holder(lease);
@@ -289,7 +293,8 @@ impl<'a> Director<'a> {
     }
 
     async fn direct(&mut self) -> Result<(), Error> {
-        let (run, scenario) = (self.run, &self.run.plan.scenario);
+        let run = self.run;
+        let scenario = &self.run.plan.scenario;
         for (index, step) in run.timeline.steps.iter().enumerate() {
             self.pass_time(self.at(step.at_ms), false).await;
             if self.outages.is_empty() && !run.options.command.is_empty() && !self.program.runs() {
@@ -440,7 +445,8 @@ impl<'a> Director<'a> {
 
     /// A run in which no write met a fault says nothing about faults.
     async fn check_writes(&mut self) -> Verdict {
-        let (run, total) = (self.run, self.run.observer.count_writes().await);
+        let run = self.run;
+        let total = self.run.observer.count_writes().await;
         self.report.writes = total - self.writes_before.0;
         let (name, count, when) = match (run.timeline.steps.is_empty(), run.timeline.has_lasting_fault) {
             (true, _) => ("clients write", self.report.writes, "in this run"),
@@ -464,7 +470,8 @@ impl<'a> Director<'a> {
 
     async fn judge(mut self, deadlines: Vec<Verdict>, settled: Verdict) -> Result<Report, Error> {
         let Run { stage, observer, clients, plan, began, .. } = self.run;
-        let (scenario, first) = (&plan.scenario, stage.first()?);
+        let scenario = &plan.scenario;
+        let first = stage.first()?;
         observer.look().await;
         let mut verdicts = Vec::from_iter((!self.run.options.command.is_empty()).then(|| self.program.verdict()));
         verdicts.push(self.check_writes().await);
@@ -472,8 +479,10 @@ impl<'a> Director<'a> {
         let conflicts = invariants::conflicts(&first.client).await?;
         verdicts.extend(invariants::check_rules(&first, scenario, &conflicts, (*began, self.run.now_us())).await?);
         self.report.conflicts = conflicts.len();
-        let (recorder, not_joined) = (&clients.recorder, &self.not_joined);
-        let (leases, stopped_us) = (&self.run.leases(), self.stopped_us);
+        let recorder = &clients.recorder;
+        let not_joined = &self.not_joined;
+        let leases = &self.run.leases();
+        let stopped_us = self.stopped_us;
         let end = End { stage, scenario, observer, recorder, not_joined, began: *began, leases, stopped_us };
         for expect in &scenario.expects {
             verdicts.extend(end.check(expect).await);

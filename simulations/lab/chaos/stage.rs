@@ -38,7 +38,8 @@ pub struct Stage {
 impl Stage {
     /// Starts the first nodes. Returns when they have a quorum, and all have the first data of the scenario.
     pub async fn open(plan: &Plan, dir: &Path, store: &str) -> Result<Self, Error> {
-        let (scenario, count) = (&plan.scenario, plan.scenario.nodes_ever());
+        let scenario = &plan.scenario;
+        let count = plan.scenario.nodes_ever();
         let hosts = needs_packets(scenario).map(|_| Hosts::new(count, scenario.network.clone(), plan.seed));
         let hosts = hosts.transpose()?.map(Arc::new);
         let processes = processes::Plan {
@@ -49,7 +50,8 @@ impl Stage {
             node_flags: node_flags(scenario),
             ..processes::Plan::default()
         };
-        let (mut rng, [low, high]) = (Rng::of(plan.seed, "delays"), scenario.network.delay_ms);
+        let mut rng = Rng::of(plan.seed, "delays");
+        let [low, high] = scenario.network.delay_ms;
         let delays = (0..count).map(|_| Duration::from_secs_f64((low + rng.unit() * (high - low)) / 2e3)).collect();
         let driver = Driver::new(processes, hosts.clone().map(|hosts| hosts as Arc<dyn Packets>));
         let stage = Self { driver, hosts, delays };
@@ -128,7 +130,8 @@ impl Stage {
 
     /// Copies the data of a node. A copy of a running store would be inconsistent, so the node pauses meanwhile.
     async fn keep(&self, node: usize) -> Result<(), Error> {
-        let (runs, data) = (self.driver.node(node)?.state == NodeState::Running, self.driver.data_dir(node));
+        let runs = self.driver.node(node)?.state == NodeState::Running;
+        let data = self.driver.data_dir(node);
         self.driver.apply(&Fault::Pause(node)).await?;
         copy(&data, &kept(&data)).map_err(|error| Error::Failed(format!("cannot copy {}: {error}", data.display())))?;
         if runs { self.driver.apply(&Fault::Resume(node)).await } else { Ok(()) }
@@ -158,7 +161,8 @@ impl Stage {
 
     /// The lines about panics in the logs of the nodes.
     pub fn panics(&self) -> Vec<String> {
-        let (plan, mut lines) = (self.driver.plan(), Vec::new());
+        let plan = self.driver.plan();
+        let mut lines = Vec::new();
         for (node, name) in plan.names.iter().enumerate() {
             let log = logs::read(&self.driver, node);
             let bad = log.lines().filter(|line| line.contains("panicked at")).take(3);
@@ -226,7 +230,8 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Flips a bit in the middle of a store's largest file.
 fn flip(data: &Path) -> io::Result<()> {
-    let (mut left, mut largest) = (vec![data.to_owned()], (0, PathBuf::new()));
+    let mut left = vec![data.to_owned()];
+    let mut largest = (0, PathBuf::new());
     while let Some(dir) = left.pop() {
         for entry in fs::read_dir(dir)?.flatten() {
             let meta = entry.metadata()?;

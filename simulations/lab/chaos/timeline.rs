@@ -148,7 +148,9 @@ impl Timeline {
     }
 
     fn add(&mut self, fault: &Fault, end_ms: u64) {
-        let (at, heal, node) = (fault.at.0, fault.heal.map_or(end_ms, |heal| heal.0), fault.node.unwrap_or(0));
+        let at = fault.at.0;
+        let heal = fault.heal.map_or(end_ms, |heal| heal.0);
+        let node = fault.node.unwrap_or(0);
         let text = fault.to_string();
         use FaultKind::*;
         match fault.kind {
@@ -190,7 +192,8 @@ impl Timeline {
 
     /// Returns the cuts that a network fault causes, each as `(start, end, pairs of hosts)`.
     fn cuts(&self, fault: &Fault, at: u64, heal: u64) -> Vec<(u64, u64, Pairs)> {
-        let (node, nodes) = (fault.node.unwrap_or(0), self.hosts);
+        let node = fault.node.unwrap_or(0);
+        let nodes = self.hosts;
         let pairs = |apart: &dyn Fn(usize, usize) -> bool| -> Pairs {
             let all = (0..nodes).flat_map(|a| (0..nodes).map(move |b| (a, b)));
             all.filter(|(a, b)| a != b && apart(*a, *b)).collect()
@@ -210,7 +213,8 @@ impl Timeline {
                 // The nodes are cut off one after another, and come back in another order.
                 let gap = (heal - at) / (2 * nodes as u64 + 1).max(1);
                 let of = |host: usize| {
-                    let (from, back) = (at + host as u64 * gap, (host * 2 + 1) % nodes);
+                    let from = at + host as u64 * gap;
+                    let back = (host * 2 + 1) % nodes;
                     (from, (heal - back as u64 * gap).max(from + 1), alone(host))
                 };
                 return (0..nodes).map(of).collect();
@@ -241,7 +245,8 @@ impl Timeline {
 
     /// Adds two steps: one begins the fault, and the other ends it.
     fn during(&mut self, fault: &Fault, begin: (u64, Act), end: (u64, Act)) {
-        let (node, text) = (fault.node.unwrap_or(0), fault.to_string());
+        let node = fault.node.unwrap_or(0);
+        let text = fault.to_string();
         self.step(begin.0, begin.1, Part::Begins, node, &text);
         self.step(end.0, end.1, Part::Ends, node, &text);
     }

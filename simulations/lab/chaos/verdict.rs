@@ -133,7 +133,8 @@ fn removal(history: &History, held: &StoredDocuments) -> Verdict {
 fn sums(history: &History, held: &StoredDocuments, timeline: &Timeline) -> Verdict {
     let mut wrong = Vec::new();
     for (document, increments) in &history.increments {
-        let (mut low, mut high) = (0, 0);
+        let mut low = 0;
+        let mut high = 0;
         for (node, by, acknowledged) in increments {
             let certain = holds(*acknowledged, *node, timeline);
             low += if certain { *by } else { *by.min(&0) };

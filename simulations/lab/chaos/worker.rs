@@ -60,7 +60,8 @@ pub async fn worker(args: WorkerArgs) -> Result<(), Error> {
 }
 
 async fn work(args: WorkerArgs) -> Result<(), folkmoot_client::Error> {
-    let (node, fence) = (Client::new(&args.api)?, Client::new(&args.fence)?);
+    let node = Client::new(&args.api)?;
+    let fence = Client::new(&args.fence)?;
     let mut begin = Instant::now();
     for _ in 0..CLOCK_QUESTIONS {
         let lab_us = fence.read("/clock").await?;
@@ -125,7 +126,8 @@ impl Claim {
         loop {
             match self.ask(Method::POST, body.clone()).await {
                 Ok(FencingToken { token }) => {
-                    let (at_us, until_us) = (self.us(Instant::now()), self.us(asked + self.lease()));
+                    let at_us = self.us(Instant::now());
+                    let until_us = self.us(asked + self.lease());
                     self.say(Message::Granted { token, at_us, until_us }).await?;
                     return Ok((token, asked));
                 }

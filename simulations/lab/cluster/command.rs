@@ -140,7 +140,9 @@ async fn watch(driver: &Driver, output: Output, failed: &mut Vec<String>) -> Res
     loop {
         let rows = driver.views().await;
         for ended in driver.take_ended() {
-            let (name, status, log) = (ended.name, ended.status, ended.log);
+            let name = ended.name;
+            let status = ended.status;
+            let log = ended.log;
             screen.say(format!("{name} ended ({status}); the other nodes continue. The end of its log:\n{log}"));
             failed.extend((!status.success()).then(|| format!("{name} ({status})")));
         }

@@ -122,7 +122,8 @@ pub(super) async fn send(dir: Option<&Path>, request: &Request) -> Result<String
 
 async fn choose(dir: Option<&Path>) -> Result<Running, Error> {
     let all = running().await.map_err(|error| Error::Failed(error.to_string()))?;
-    let (wanted, session) = (dir.map(|dir| hash(&dir.canonicalize().unwrap_or_default())), session());
+    let wanted = dir.map(|dir| hash(&dir.canonicalize().unwrap_or_default()));
+    let session = session();
     let fits = |cluster: &Running| wanted.as_ref().map_or(cluster.session == session, |dir| cluster.dir == *dir);
     let (mut fitting, others): (Vec<_>, Vec<_>) = all.into_iter().partition(fits);
     match (fitting.len(), dir) {
@@ -160,7 +161,8 @@ struct Running {
 impl Running {
     async fn connect(name: &str, address: &Path) -> Option<Self> {
         let mut parts = name.strip_prefix(&prefix())?.split('-').map(String::from);
-        let (session, dir) = (parts.next()?, parts.next()?);
+        let session = parts.next()?;
+        let dir = parts.next()?;
         let stream = UnixStream::connect(address).await.ok().filter(is_same_user)?;
         Some(Self { stream, session, dir })
     }

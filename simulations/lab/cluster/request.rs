@@ -142,7 +142,8 @@ fn cut(driver: &Driver, typed: &[String], one_way: bool) -> Result<(Fault, Strin
 }
 
 fn mend(driver: &Driver, pairs: Vec<(usize, usize)>) -> Result<(Fault, String), Error> {
-    let (links, names) = (driver.links(), &driver.plan().names);
+    let links = driver.links();
+    let names = &driver.plan().names;
     if let Some((from, to)) = pairs.iter().find(|(from, to)| !links.is_cut(*from, *to)) {
         let advice = "give the groups of an earlier cut, or end all faults with `folkmoot cluster heal`";
         return Err(Error::Failed(format!("{} is not cut from {}: {advice}", names[*from], names[*to])));

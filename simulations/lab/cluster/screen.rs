@@ -79,7 +79,8 @@ fn names(rows: &[Row], is_wanted: impl Fn(usize) -> bool) -> Vec<&str> {
 fn table(rows: &[Row], links: &Links) -> String {
     let mut table = Table::new(["NAME", "API", "STATE", "ALIVE", "DOCUMENTS", "NETWORK", "STATE DIGEST"]);
     for (node, view) in rows {
-        let (name, api) = (node.name.as_str(), node.ready.api.as_str());
+        let name = node.name.as_str();
+        let api = node.ready.api.as_str();
         let Some(view) = view else {
             let state = match node.state {
                 NodeState::Running => "silent",
@@ -95,7 +96,8 @@ fn table(rows: &[Row], links: &Links) -> String {
             false if view.has_cluster() => "connected".to_owned(),
             false => "none yet".to_owned(),
         };
-        let (alive, documents) = (format!("{} of {}", view.alive(), rows.len()), view.documents.to_string());
+        let alive = format!("{} of {}", view.alive(), rows.len());
+        let documents = view.documents.to_string();
         table.add_row([name, api, "serves", &alive, &documents, &network, short_digest(&view.state_digest)]);
     }
     let faults: String = rows.iter().flat_map(|(node, _)| faults(node, rows, links)).map(|it| it + "\n").collect();
@@ -104,7 +106,8 @@ fn table(rows: &[Row], links: &Links) -> String {
 
 /// One line for each fault of a node's links. A cut in both directions is named only at the node that it hurts more.
 fn faults(node: &NodeInfo, rows: &[Row], links: &Links) -> Vec<String> {
-    let (here, name) = (node.index, &node.name);
+    let here = node.index;
+    let name = &node.name;
     let is_parted = |a: usize, b: usize| links.is_cut(a, b) && links.is_cut(b, a);
     let rank = |node: usize| (names(rows, |other| is_parted(node, other)).len(), node);
     let parted = names(rows, |there| is_parted(here, there) && rank(here) > rank(there)).join(", ");

@@ -66,7 +66,9 @@ mod tests {
     fn only_the_directory_of_a_killed_run_is_removed() {
         let parent = tempfile::tempdir().unwrap();
         let create = || Temporary::create_in(parent.path()).unwrap();
-        let (running, kept, killed) = (create(), create().keep(), parent.path().join("folkmoot-killed"));
+        let running = create();
+        let kept = create().keep();
+        let killed = parent.path().join("folkmoot-killed");
         fs::create_dir(&killed).unwrap();
         File::create(killed.join(MARK)).unwrap();
         create();

@@ -88,12 +88,14 @@ async fn remembered(oak: &Client) -> Result<(Check, Value), Error> {
     let ledger: Value = oak.read(&format!("/v1/ledger?document={CONTESTED}&limit=1000")).await?;
     let items = || ledger["items"].as_array().into_iter().flatten().filter(|item| item["field"] == FIELD);
     let of = |value: &str| items().find(|item| item["value"] == value).cloned().unwrap_or_default();
-    let (paused, stopped) = (of("paused"), of("stopped"));
+    let paused = of("paused");
+    let stopped = of("stopped");
     let claim = String::from(
         "oak's ledger still has both values, and shows that \"paused\" won by priority after the partition",
     );
     let holds = |ledger: &Value| {
-        let [paused, stopped] = [&ledger[0], &ledger[1]];
+        let paused = &ledger[0];
+        let stopped = &ledger[1];
         stopped["overruled"] == true && stopped["rule"] == "priority" && stopped["winner"] == paused["dot"]
     };
     let dot = paused["dot"].clone();
@@ -109,7 +111,8 @@ const VM: &str = "web";
 /// lease, oak takes over the VM. When the network heals, all nodes see the VM on two hosts until elm stops it.
 pub async fn move_vm(cluster: &Driver) -> Result<Vec<Check>, Error> {
     let clients = cluster.clients();
-    let (oak, elm) = (&clients[OAK], &clients[ELM]);
+    let oak = &clients[OAK];
+    let elm = &clients[ELM];
     wait_for_voters(&clients).await?;
     oak.post("/v1/vms/web", json!({ "cpus": 2, "memory_mb": 1024 })).await?;
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
@@ -147,7 +150,8 @@ pub async fn move_vm(cluster: &Driver) -> Result<Vec<Check>, Error> {
 
 /// Lets a worker run the VM, and returns the fencing token.
 async fn run(client: &Client, worker: &str, wait: Duration) -> Result<u64, Error> {
-    let (lease_ms, wait_ms) = (LEASE.as_millis() as u64, wait.as_millis() as u64);
+    let lease_ms = LEASE.as_millis() as u64;
+    let wait_ms = wait.as_millis() as u64;
     Ok(client
         .vms()
         .run(VM, &VmRunRequest { worker: worker.to_owned(), lease_ms, wait_ms, supervisor: false })

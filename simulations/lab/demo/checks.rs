@@ -16,7 +16,8 @@ pub async fn all(clients: &[Client]) -> Result<Vec<Check>, Error> {
 
 /// Asks one node for the values that the script wrote.
 async fn holding(client: &Client) -> Result<Value, Error> {
-    let (vms, tasks) = (documents::read(client, "vms").await?, documents::read(client, "tasks").await?);
+    let vms = documents::read(client, "vms").await?;
+    let tasks = documents::read(client, "tasks").await?;
     let read = async |document: &str| client.read::<Value>(&format!("/v1/docs/{document}")).await;
     let contested = |document: &Value, field: &str| {
         let siblings = document["siblings"][field].as_array().into_iter().flatten();
@@ -42,7 +43,8 @@ fn sorted<'a>(words: impl Iterator<Item = &'a Value>) -> Vec<&'a str> {
 
 /// Lists each check as `(key, expected value, text for the report)`.
 fn expected() -> [(&'static str, Value, String); 6] {
-    let (vms, requests) = (script::VMS - 1, script::REQUESTS);
+    let vms = script::VMS - 1;
+    let requests = script::REQUESTS;
     let tasks = script::TASKS_TOGETHER + script::TASKS_WEST + script::TASKS_EAST;
     [
         (

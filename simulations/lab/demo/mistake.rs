@@ -17,7 +17,8 @@ use crate::processes::until;
 
 pub async fn undo_bulk_update(cluster: &Driver) -> Result<Vec<Check>, Error> {
     let clients = cluster.clients();
-    let (before, history) = (documents::read(&clients[OAK], "vms").await?, clients[ELM].history());
+    let before = documents::read(&clients[OAK], "vms").await?;
+    let history = clients[ELM].history();
     let at = history.diff("vms/", NOW, NOW, None).await?.to.at.to_string();
     let edit = Write::Edits(vec![Edit::Set { field: "note".to_owned(), value: json!("retired") }]);
     let wrong: Vec<_> = before.keys().map(|id| (address(&format!("vms/{id}")), edit.clone())).collect();
@@ -28,7 +29,8 @@ pub async fn undo_bulk_update(cluster: &Driver) -> Result<Vec<Check>, Error> {
     documents::send(&clients[ASH], &[put("tasks/later", json!({ "payload": 1 }))], "local").await?;
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
 
-    let (count, listed) = (wrong.len(), history.diff("vms/", &at, NOW, None).await?.items.len());
+    let count = wrong.len();
+    let listed = history.diff("vms/", &at, NOW, None).await?.items.len();
     let claim = format!("a script overwrites the note of all {count} VMs: `history diff vms/` lists each of them");
     let mut checks = vec![Check::new(claim, listed == count)];
     history.restore(&RestoreRequest { documents: "vms/".to_owned(), at, ..RestoreRequest::default() }).await?;

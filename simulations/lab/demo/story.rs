@@ -100,9 +100,12 @@ async fn play(args: &DemoArgs, dir: PathBuf, output: Output) -> Result<(Driver, 
 /// Waits until all nodes are connected, and every node has the metrics of every host.
 async fn meet(cluster: &Driver, begin: Instant, report: &mut Report) -> Result<(), Error> {
     cluster.wait_joined(START_TIMEOUT).await?;
-    let (mut nodes, mut lines) = (Vec::new(), String::new());
+    let mut nodes = Vec::new();
+    let mut lines = String::new();
     for member in cluster.nodes() {
-        let (name, node, api) = (&member.name, &member.ready.node, &member.ready.api);
+        let name = &member.name;
+        let node = &member.ready.node;
+        let api = &member.ready.api;
         let mut figures = Map::new();
         for client in cluster.clients() {
             figures = figures_of(&client, name).await?;
@@ -222,8 +225,10 @@ async fn heal(cluster: &Driver, report: &mut Report) -> Result<(), Error> {
         "state_digests": views.iter().map(|view| &view.state_digest).collect::<Vec<_>>(),
     });
     let sent = healed["healed_bytes"].as_u64().map(|count| format!(", {} sent", bytes(count)));
-    let (clock, state) = (short_digest(&views[OAK].clock_digest), short_digest(&views[OAK].state_digest));
-    let (took, sent) = (ms(&healed["healed_ms"]), sent.unwrap_or_default());
+    let clock = short_digest(&views[OAK].clock_digest);
+    let state = short_digest(&views[OAK].state_digest);
+    let took = ms(&healed["healed_ms"]);
+    let sent = sent.unwrap_or_default();
     let text = format!(
         "\nAfter the partition: all three nodes are equal after {took}{sent}\n  Digests: clock {clock}, state \
          {state}"

@@ -153,7 +153,8 @@ mod tests {
     use super::*;
 
     fn blocks(faults: &[Fault]) -> serde_json::Value {
-        let (mut links, ids) = (Links::default(), ["a", "b", "c"].map(String::from).into_iter().enumerate().collect());
+        let mut links = Links::default();
+        let ids = ["a", "b", "c"].map(String::from).into_iter().enumerate().collect();
         faults.iter().for_each(|fault| links.record(fault));
         json!([0, 1, 2].map(|node| links.block(node, &ids)))
     }
@@ -168,7 +169,8 @@ mod tests {
 
     #[test]
     fn a_direction_stays_cut_until_all_its_cuts_have_ended() {
-        let (cut, mend) = (|| Fault::Cut(vec![(0, 1)]), || Fault::Mend(vec![(0, 1)]));
+        let cut = || Fault::Cut(vec![(0, 1)]);
+        let mend = || Fault::Mend(vec![(0, 1)]);
         assert_eq!(blocks(&[cut(), cut(), mend()]), blocks(&[cut()]));
         assert_eq!(blocks(&[cut(), cut(), mend(), mend()]), blocks(&[]));
         assert_eq!(blocks(&[cut(), cut(), Fault::Heal]), blocks(&[]));

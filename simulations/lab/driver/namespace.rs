@@ -66,7 +66,8 @@ impl Hosts {
         let mut devices = Vec::new();
         for host in 0..count {
             // The device moves into the namespace, where it is `eth0`.
-            let (space, name) = (spaces.name(host), format!("{PREFIX}{}v{host}", spaces.run));
+            let space = spaces.name(host);
+            let name = format!("{PREFIX}{}v{host}", spaces.run);
             ip(&format!("netns add {space}"))?;
             devices.push(device(&name)?);
             ip(&format!("link set {name} netns {space} name eth0 address {}", hardware_address(host)))?;
@@ -103,7 +104,8 @@ impl Packets for Hosts {
 
     fn set_cuts(&self, cuts: &BTreeSet<(usize, usize)>) -> Result<(), Error> {
         let mut switch = self.switch();
-        let (faults, hosts) = (&mut switch.network.faults, 0..self.spaces.count);
+        let faults = &mut switch.network.faults;
+        let hosts = 0..self.spaces.count;
         for (from, to) in hosts.clone().flat_map(|from| hosts.clone().map(move |to| (from, to))) {
             match (faults.is_cut(from, to), cuts.contains(&(from, to))) {
                 (false, true) => faults.cut(from, to),
@@ -192,7 +194,8 @@ mod tests {
 
     /// Pings one host from another. Returns the round-trip times in ms.
     fn round_trips(hosts: &Hosts, from: usize, to: usize) -> Vec<f64> {
-        let (space, address) = (hosts.spaces.name(from), hosts.spaces.address(to));
+        let space = hosts.spaces.name(from);
+        let address = hosts.spaces.address(to);
         // `ping` fails if no answer comes.
         let said = ip(&format!("netns exec {space} ping -n -c 8 -i 0.1 -W 1 {address}")).unwrap_or_default();
         said.lines().filter_map(|line| line.split_once("time=")?.1.split(' ').next()?.parse().ok()).collect()
@@ -216,7 +219,8 @@ mod tests {
         assert!(!round_trips(&hosts, 0, 2).is_empty());
         hosts.switch().network.faults.heal(1, 0);
         assert!(!round_trips(&hosts, 0, 1).is_empty());
-        let (space, outside) = (hosts.spaces.name(0), format!("{PREFIX}o{}", hosts.spaces.run));
+        let space = hosts.spaces.name(0);
+        let outside = format!("{PREFIX}o{}", hosts.spaces.run);
         let statistics = hosts.switch().statistics.clone();
         assert!(statistics.cut >= 8 && statistics.passed > 30, "{statistics:?}");
         drop(hosts);

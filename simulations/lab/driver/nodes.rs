@@ -123,7 +123,8 @@ impl Driver {
 
     /// Starts the first `count` nodes. One starts alone, and the others join it. [`Fault::Start`] adds later nodes.
     pub async fn start_nodes(&self, count: usize) -> Result<(), Error> {
-        let (_turn, count) = (self.turn.lock().await, count.min(self.plan.names.len()));
+        let _turn = self.turn.lock().await;
+        let count = count.min(self.plan.names.len());
         if count == 0 {
             return Ok(());
         }
@@ -199,7 +200,8 @@ impl Driver {
     /// The nodes that have run at least once.
     pub fn nodes(&self) -> Vec<NodeInfo> {
         let info = |(index, node): (usize, &Node)| {
-            let ((ready, client), pid) = (node.last.clone()?, node.process.as_ref().and_then(Process::id));
+            let (ready, client) = node.last.clone()?;
+            let pid = node.process.as_ref().and_then(Process::id);
             Some(NodeInfo { index, name: self.plan.names[index].clone(), state: node.state, ready, client, pid })
         };
         self.state().nodes.iter().enumerate().filter_map(info).collect()
@@ -237,14 +239,16 @@ impl Driver {
         for (index, node) in nodes.iter_mut().enumerate() {
             if let Some((status, log)) = node.process.as_mut().and_then(Process::ended) {
                 ended.push(Ended { node: index, name: self.plan.names[index].clone(), status, log });
-                (node.state, node.process) = (NodeState::Ended, None);
+                node.state = NodeState::Ended;
+                node.process = None;
             }
         }
         state
     }
 
     async fn launch(&self, index: usize) -> Result<(), Error> {
-        let (join, block) = (self.join_address(index), self.blocks().into_iter().nth(index));
+        let join = self.join_address(index);
+        let block = self.blocks().into_iter().nth(index);
         let ports = {
             let node = &mut self.state().nodes[index];
             if node.process.is_some() {
@@ -367,7 +371,8 @@ impl Driver {
     }
 
     fn no_answer(&self, node: usize) -> Error {
-        let (name, seconds) = (&self.plan.names[node], FAULT_TIMEOUT.as_secs());
+        let name = &self.plan.names[node];
+        let seconds = FAULT_TIMEOUT.as_secs();
         let log = self.plan.dir.join(format!("{name}.log"));
         Error::Failed(format!("{name} did not react to a fault within {seconds} s. Its log is {}", log.display()))
     }

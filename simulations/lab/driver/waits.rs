@@ -47,7 +47,8 @@ impl Driver {
         limit: Duration,
         good: impl Fn(&[ClusterView]) -> bool,
     ) -> Result<(Duration, Vec<ClusterView>), Error> {
-        let (start, clients) = (Instant::now(), self.running_clients());
+        let start = Instant::now();
+        let clients = self.running_clients();
         let views =
             until(what, limit, async || Ok(Some(read_all(&clients).await?).filter(|views| good(views)))).await?;
         Ok((start.elapsed(), views))
@@ -82,7 +83,8 @@ impl Driver {
         if let Some(paused) = self.nodes().iter().find(|node| node.state == NodeState::Paused) {
             return refuse(format!("{} is paused. Heal the cluster first", paused.name));
         }
-        let (running, links) = (self.running(), self.links());
+        let running = self.running();
+        let links = self.links();
         for from in &running {
             if let Some(to) = running.iter().find(|to| links.is_cut(from.index, to.index)) {
                 return refuse(format!("{} is cut from {}. Heal the cluster first", from.name, to.name));

@@ -43,8 +43,10 @@ pub struct Wire {
 impl Wire {
     /// Starts a thread that forwards frames until the `Wire` is dropped. The index of a device is its port.
     pub fn start(devices: Vec<Tap>, switch: Switch) -> Result<Self, Error> {
-        let (switch, stop) = (Arc::new(Mutex::new(switch)), Arc::new(AtomicBool::new(false)));
-        let (of_thread, stop_of_thread) = (switch.clone(), stop.clone());
+        let switch = Arc::new(Mutex::new(switch));
+        let stop = Arc::new(AtomicBool::new(false));
+        let of_thread = switch.clone();
+        let stop_of_thread = stop.clone();
         let thread = std::thread::Builder::new().name("switch".into());
         let thread = thread.spawn(move || carry(devices, &of_thread, &stop_of_thread));
         let thread = thread.map_err(|error| Error::Failed(format!("cannot start the switch: {error}")))?;

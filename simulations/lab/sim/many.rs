@@ -126,7 +126,9 @@ pub fn run(args: &RunArgs, output: Output) -> Result<(), Error> {
     scenarios.iter_mut().try_for_each(|read| read.attach_recording(recording.as_ref()))?;
     let options = args.planted.options();
     let jobs = args.jobs.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from)).clamp(1, 1024);
-    let (mut sum, mut cases, started) = (Sum::default(), Vec::new(), Instant::now());
+    let mut sum = Sum::default();
+    let mut cases = Vec::new();
+    let started = Instant::now();
     for round in 0..if args.forever { u64::MAX } else { 1 } {
         if sum.failed > 0 || args.is_stopped() {
             break;
@@ -158,8 +160,11 @@ fn run_scenario(
     sum: &mut Sum,
     output: Output,
 ) -> Result<Option<Case>, Error> {
-    let (scenario, name) = (&read.scenario, &read.scenario.name);
-    let (first, last, started) = (*seeds.start(), *seeds.end(), Instant::now());
+    let scenario = &read.scenario;
+    let name = &read.scenario.name;
+    let first = *seeds.start();
+    let last = *seeds.end();
+    let started = Instant::now();
     let earlier: Vec<u64> = file::seeds_that_failed(read)?.into_iter().filter(|seed| !seeds.contains(seed)).collect();
     let style = ProgressStyle::with_template("{prefix:36} {wide_bar} {pos}/{len} seeds {per_sec} {msg}");
     let bar = ProgressBar::new((last - first).saturating_add(1 + earlier.len() as u64)).with_prefix(name.clone());
@@ -172,7 +177,8 @@ fn run_scenario(
             bar.suspend(|| tell_figures(&outcome, output));
         }
         let Some(mut story) = outcome.story else { return };
-        let (seed, again) = (outcome.seed, args.planted.replay(&read.path, outcome.seed, &args.recorded));
+        let seed = outcome.seed;
+        let again = args.planted.replay(&read.path, outcome.seed, &args.recorded);
         story.repeat = Some(again.clone());
         if failures.len() < TOLD_MAX {
             // The first story is told in full. The others are mostly like it.
@@ -212,7 +218,8 @@ fn run_scenario(
     if failures.len() > TOLD_MAX {
         output.say(format!("{name}: and {} more seeds failed", failures.len() - TOLD_MAX));
     }
-    let (seconds, seeds) = (started.elapsed().as_secs_f64(), format!("{first}..{last}"));
+    let seconds = started.elapsed().as_secs_f64();
+    let seeds = format!("{first}..{last}");
     let listed = failures
         .iter()
         .take(TOLD_MAX)
@@ -222,7 +229,8 @@ fn run_scenario(
         "failures": listed.collect::<Vec<_>>(),
     });
     output.either(&line, || {
-        let (failed, rate) = (failures.len(), (last - first + 1) as f64 / seconds);
+        let failed = failures.len();
+        let rate = (last - first + 1) as f64 / seconds;
         format!("{name:36} seeds {seeds:<14} {failed:>5} failed  {seconds:>7.1} s  {rate:>6.1} seeds/s")
     })?;
     Ok(Some(Case { scenario: name.clone(), seeds, seconds, failures }))
@@ -234,7 +242,8 @@ fn tell_figures(outcome: &RunOutcome, output: Output) {
     // Continue if stdout is closed.
     let _ = output.either(&json!({"seed": seed, "figures": metrics}), || {
         let idle = metrics.idle_bytes_per_node_s;
-        let (megabytes, control) = (metrics.bytes as f64 / 1e6, metrics.control_share * 100.0);
+        let megabytes = metrics.bytes as f64 / 1e6;
+        let control = metrics.control_share * 100.0;
         format!(
             "seed {seed}: visible after {p50_ms:.1} / {p99_ms:.1} / {max_ms:.1} ms (p50, p99, last of {deliveries}); \
              {copies:.2} copies; {megabytes:.1} MB, {control:.1} % control traffic, {control_bytes_per_node_s:.0} \
@@ -245,7 +254,8 @@ fn tell_figures(outcome: &RunOutcome, output: Output) {
 
 /// Prints in how many runs each pair of features met.
 fn tell_meetings(probes: &Probes, output: Output) -> Result<(), Error> {
-    let (meetings, names) = (probes.meetings(), FEATURES.map(|(name, _)| name));
+    let meetings = probes.meetings();
+    let names = FEATURES.map(|(name, _)| name);
     let pairs =
         || meetings.iter().zip(names).flat_map(|(row, a)| row.iter().zip(names).map(move |(runs, b)| (*runs, a, b)));
     let listed = pairs().map(|(runs, a, b)| json!({ "features": [b, a], "runs": runs }));
@@ -296,11 +306,14 @@ pub(super) fn in_order<T: Send>(
     work: impl Fn(u64) -> T + Sync,
     mut take: impl FnMut(T),
 ) {
-    let (first, left) = (*range.start(), Mutex::new(range));
+    let first = *range.start();
+    let left = Mutex::new(range);
     let (sender, receiver) = sync_channel(jobs * AHEAD_MAX);
     thread::scope(|scope| {
         for _ in 0..jobs {
-            let (sender, left, work) = (sender.clone(), &left, &work);
+            let sender = sender.clone();
+            let left = &left;
+            let work = &work;
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let Some(at) = left.lock().ok().and_then(|mut left| left.next()) else { return };
@@ -311,7 +324,8 @@ pub(super) fn in_order<T: Send>(
             });
         }
         drop(sender);
-        let (mut due, mut early) = (first, BTreeMap::new());
+        let mut due = first;
+        let mut early = BTreeMap::new();
         for (at, result) in receiver {
             early.insert(at, result);
             while let Some(result) = early.remove(&due) {
@@ -328,7 +342,8 @@ mod tests {
 
     #[test]
     fn results_come_in_order() {
-        let (stop, mut taken) = (AtomicBool::new(false), Vec::new());
+        let stop = AtomicBool::new(false);
+        let mut taken = Vec::new();
         in_order(1..=500, 4, &stop, |n| n * 2, |n| taken.push(n));
         assert_eq!(taken, (1..=500).map(|n| n * 2).collect::<Vec<_>>());
         taken.clear();

@@ -51,12 +51,16 @@ pub fn mutants(args: &MutantsArgs, output: Output) -> Result<(), Error> {
         });
         (mutant, found)
     };
-    let (started, jobs) = (Instant::now(), thread::available_parallelism().map_or(1, usize::from));
-    let (mut missed, mut rows, mut printed) = (0, Vec::new(), Ok(()));
+    let started = Instant::now();
+    let jobs = thread::available_parallelism().map_or(1, usize::from);
+    let mut missed = 0;
+    let mut rows = Vec::new();
+    let mut printed = Ok(());
     in_order(0..=Mutant::ALL.len() as u64 - 1, jobs, &AtomicBool::new(false), search, |(mutant, found)| {
         missed += u32::from(found.is_none());
         let [scenario, seed, oracle] = found.unwrap_or_else(|| ["not found", "", ""].map(String::from));
-        let (name, what) = (mutant.name(), mutant.what());
+        let name = mutant.name();
+        let what = mutant.what();
         if printed.is_ok() {
             let line =
                 serde_json::json!({"mutant": name, "what": what, "scenario": scenario, "seed": seed, "oracle": oracle});

@@ -60,8 +60,11 @@ pub fn replay(run: &OneRun, output: Output) -> Result<(), Error> {
     }
     for entry in &outcome.entries {
         output.either(entry, || {
-            let (node, what, peer) = (node_name(entry.node), name_of(entry.what), entry.peer.map(node_name));
-            let (ms, peer) = (entry.at_us as f64 / 1_000.0, peer.unwrap_or_default());
+            let node = node_name(entry.node);
+            let what = name_of(entry.what);
+            let peer = entry.peer.map(node_name);
+            let ms = entry.at_us as f64 / 1_000.0;
+            let peer = peer.unwrap_or_default();
             format!("{ms:>12.3} ms  {node:<7} {what:<12} {peer:<7} {}", entry.text)
         })?;
     }

@@ -30,7 +30,8 @@ pub fn steps(mut workers: Vec<Worker>, tasks: &[Task]) -> Vec<Writes> {
     let mut held: Vec<Option<(usize, Vec<usize>)>> = vec![None; tasks.len()];
     let mut steps: Vec<Writes> = workers.iter().map(|worker| vec![put_worker(worker)]).collect();
     for (at, step, index) in in_time_order(tasks) {
-        let (task, held) = (&tasks[index], &mut held[index]);
+        let task = &tasks[index];
+        let held = &mut held[index];
         steps.push(match step {
             Step::Create => vec![put_task(task)],
             Step::Schedule => {
@@ -243,7 +244,8 @@ mod tests {
         let documents: Vec<_> = steps.iter().flatten().map(|(address, _)| address.to_string()).collect();
         assert_eq!(documents, ["workers/w", "pods/t", "pods/t", "workers/w", "pods/t", "workers/w"]);
         let edits = |counter: &str, change| vec![Edit::Incr { field: counter.into(), by: 1 }, change];
-        let (field, value) = (String::from("running_tasks"), json!("t"));
+        let field = String::from("running_tasks");
+        let value = json!("t");
         let started = edits("tasks_started", Edit::Add { field: field.clone(), value: value.clone() });
         let finished = edits("tasks_finished", Edit::Remove { field, value });
         assert_eq!(steps[2][1].1, Write::Upsert(started));

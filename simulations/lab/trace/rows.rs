@@ -97,7 +97,8 @@ fn rows<T: DeserializeOwned>(
         let there = header.iter().collect::<Vec<_>>().join(", ");
         return Err(bad(1, missing, &format!("is missing; the file has {there}")));
     }
-    let (mut rows, mut lines) = (Vec::new(), BTreeMap::new());
+    let mut rows = Vec::new();
+    let mut lines = BTreeMap::new();
     for record in reader.records() {
         let record = record.map_err(unreadable)?;
         let line = record.position().map_or(0, Position::line);

@@ -38,7 +38,8 @@ pub fn check_restores(chain: &[Vec<u8>], lost: &[&Replica], mut now: Now) -> Ver
     for n in 1..=2 {
         now.wall_ms += 1_000;
         let config = Config { incarnation: Incarnation([n; 16]), found: Some(ClusterId([n; 16])), ..config.clone() };
-        let (checkpoint, keys) = (Checkpoint::load(chain).map_err(violation)?, Arc::new(SimKeys(NodeId([n; 32]))));
+        let checkpoint = Checkpoint::load(chain).map_err(violation)?;
+        let keys = Arc::new(SimKeys(NodeId([n; 32])));
         let mut replica = disaster::restore(checkpoint, config, keys, now).map_err(violation)?;
         check_first_write(&mut replica, now)?;
         check_idle(&replica)?;

@@ -48,7 +48,8 @@ pub fn check_list(replica: &Replica) -> Verdict {
         }
     }
     for (name, document) in replica.state().names_from(Bound::Unbounded) {
-        let (kept, anew) = (replica.conflicts().of(name), replica.documents().detect_conflicts(name));
+        let kept = replica.conflicts().of(name);
+        let anew = replica.documents().detect_conflicts(name);
         if kept != anew {
             return wrong("conflicts", format!("{name}: the list has {kept:?}, but the state gives {anew:?}"));
         }
@@ -73,9 +74,11 @@ pub fn check_open(replica: &Replica) -> Verdict {
 }
 
 fn check_read(replica: &Replica, name: &str, document: &Document) -> Verdict {
-    let (read, anew) = (replica.documents().show(name, document), replica.documents().show_anew(name, document));
+    let read = replica.documents().show(name, document);
+    let anew = replica.documents().show_anew(name, document);
     let fields = |view: &Option<DocumentView>| view.as_ref().map(|view| view.fields.clone());
-    let (read, anew) = (fields(&read), fields(&anew));
+    let read = fields(&read);
+    let anew = fields(&anew);
     if read == anew {
         return Ok(());
     }

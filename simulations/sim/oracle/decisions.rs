@@ -67,7 +67,9 @@ impl History {
     }
 
     pub fn answered(&mut self, asked: &Asked, verdict: &FieldsVerdict) -> Verdict {
-        let (at, fields, lock) = (&asked.document, &verdict.guard.fields, &verdict.guard.lock);
+        let at = &asked.document;
+        let fields = &verdict.guard.fields;
+        let lock = &verdict.guard.lock;
         if fields.version < asked.version || lock.token < asked.token {
             let text = format!(
                 "an answer gave version {} and token {} for {at}, but an earlier answer gave {} and {}",
@@ -129,7 +131,8 @@ impl History {
 
 impl Decided {
     fn check_outcome(&self, asked: &Asked, verdict: &FieldsVerdict) -> Verdict {
-        let (at, change) = (&asked.document, &asked.change);
+        let at = &asked.document;
+        let change = &asked.change;
         let so = |fields: &Fields| change.tests.iter().all(|(field, value)| fields.get(field) == value.as_deref());
         match &verdict.outcome {
             FieldsOutcome::Done => {

@@ -58,7 +58,8 @@ impl Scan {
     }
 
     fn check_collection(&mut self, replica: &Replica, name: &str, all: &[FieldIndex], probes: &mut Probes) -> Verdict {
-        let (is_used, prefix) = (!replica.indexes().of(name, replica.documents()).is_empty(), format!("{name}/"));
+        let is_used = !replica.indexes().of(name, replica.documents()).is_empty();
+        let prefix = format!("{name}/");
         let mut documents = 0;
         for (name, number) in replica.state().numbers(&prefix, None) {
             if !is_used && replica.indexes().awaits(name, number, replica.documents()) {
@@ -69,7 +70,8 @@ impl Scan {
             for (at, field) in all.iter().enumerate() {
                 let kept = field.index.key_of(number);
                 if kept != scanned.get(at) && !(kept.is_some_and(Key::is_unread) && at < scanned.len()) {
-                    let (kept, scanned) = (kept.map(Key::value), scanned.get(at).map(Key::value));
+                    let kept = kept.map(Key::value);
+                    let scanned = scanned.get(at).map(Key::value);
                     return wrong("indexes", format!("{name} {}: indexed {kept:?}, scanned {scanned:?}", field.path));
                 }
             }

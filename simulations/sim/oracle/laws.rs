@@ -74,7 +74,8 @@ impl History {
 
     /// Predicts whether a node accepts a write, and whether it must then store something.
     pub fn must_store(&self, schema: &Schema, before: &Reading, write: &Write) -> Result<bool, Rejection> {
-        let (mut model, origin) = (self.model.clone(), Origin { node: 0, run: 0, time: u64::MAX, seen: before.seen });
+        let mut model = self.model.clone();
+        let origin = Origin { node: 0, run: 0, time: u64::MAX, seen: before.seen };
         let number = model.record(schema, origin, before.shown.as_ref(), write)?;
         Ok(model.must_store(number))
     }

@@ -150,11 +150,14 @@ impl Ledger {
             let Some(op) = ops.get_mut(&dot.seq()) else {
                 return wrong("dots", format!("{document} holds the own dot {}, beyond the own clock {to}", dot.seq()));
             };
-            (op.entry, op.lives, op.stamp) = (value.map(hash), true, *at);
+            op.entry = value.map(hash);
+            op.lives = true;
+            op.stamp = *at;
             op.cell = format!("{document} {}", cell_name(key));
             let is_contested = CellKey::decode(key).is_some_and(|key| key.tag == FieldKind::Contested.tag());
             op.version = value.filter(|_| is_contested).and_then(|bytes| {
-                let (has_ancestry, creates) = (based::has_ancestry(bytes), !copies.get(*document).is_some_and(exists));
+                let has_ancestry = based::has_ancestry(bytes);
+                let creates = !copies.get(*document).is_some_and(exists);
                 let field = CellKey::decode(key)?.field;
                 let mut cells = copies.get(*document).into_iter().flat_map(|copy| copy.cells_of(field));
                 let has_lost_edit = |cell| copies.get(*document).is_some_and(|copy| leftovers::are_in(copy, cell));
@@ -189,7 +192,8 @@ impl Ledger {
         // All ops of a transaction have the same time stamp. A node can write several transactions at once, for example
         // when it learns of two decisions.
         for (seq, op) in &mut ops {
-            let (this, next) = (stamps.get(seq), stamps.get(&(seq + 1)));
+            let this = stamps.get(seq);
+            let next = stamps.get(&(seq + 1));
             op.ends = *seq == to || this.zip(next).is_some_and(|(this, next)| this != next);
         }
         for (seq, op) in ops {

@@ -65,7 +65,8 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
         ("entries in its cache", cache.statistics().entries),
     ];
     host.look(|replica| {
-        let (state, ballots) = (replica.state(), replica.ballots());
+        let state = replica.state();
+        let ballots = replica.ballots();
         // To the nodes, the time that the run skips can look like a partition.
         let is_new_record = |name: &str, document: &Document| {
             let mut entries = document.live_cells().flat_map(|cell| cell.valued());
@@ -75,7 +76,8 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
         let documents =
             || state.names_from(Bound::Unbounded).filter(|(name, it)| !is_kept(name) && !is_new_record(name, it));
         if let Some((name, document)) = documents().find(|(name, _)| !is_about_member(replica, name)) {
-            let (values, visible) = (document.live_cells().count(), state.is_visible(name));
+            let values = document.live_cells().count();
+            let visible = state.is_visible(name);
             return wrong("leftovers", format!("{name} stays, with {values} values (visible: {visible})"));
         }
         let allowed = |node| if replica.members().is_forgotten(node) { BYTES_PER_MARK } else { BYTES_PER_START };

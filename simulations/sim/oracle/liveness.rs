@@ -47,7 +47,8 @@ impl Mistakes {
 
 fn mistakes(world: &World, host: usize) -> Vec<Mistake> {
     let Some(replica) = world.hosts[host].replica() else { return Vec::new() };
-    let (view, network) = (replica.membership(), &world.network);
+    let view = replica.membership();
+    let network = &world.network;
     let is_there = |member: &usize| world.hosts[*member].is_up() && network.has_route(host, *member);
     let down = view.unreachable().iter().filter_map(|node| world.host_of(node));
     let lost = (0..world.hosts.len()).filter(|member| *member != host && !is_there(member));

@@ -20,7 +20,8 @@ type Dots = BTreeSet<GlobalDot>;
 /// Checks the fields of a document that have siblings.
 pub fn check(name: &str, replica: &Replica, shadow: &Shadow, ledger: &Ledger, probes: &mut Probes) -> Verdict {
     let Some(document) = replica.state().document(name).filter(|_| !shadow.is_blind()) else { return Ok(()) };
-    let (document, mut view) = (leftovers::without(document), None);
+    let document = leftovers::without(document);
+    let mut view = None;
     for cell in document.cells().filter(|cell| cell.valued().nth(1).is_some()) {
         let Some(key) = CellKey::decode(cell.key).filter(|key| key.tag == FieldKind::Contested.tag()) else { continue };
         let dots: Vec<GlobalDot> = cell.valued().map(|entry| shadow.slots().global(entry.dot)).collect();
@@ -34,7 +35,8 @@ pub fn check(name: &str, replica: &Replica, shadow: &Shadow, ledger: &Ledger, pr
         if history.ancestors.iter().flatten().any(|dot| version(ledger, *dot).is_some_and(|it| it.converts)) {
             continue;
         }
-        let (found, values) = (siblings[0].base(), Vec::from_iter(siblings.iter().map(|sibling| &sibling.value)));
+        let found = siblings[0].base();
+        let values = Vec::from_iter(siblings.iter().map(|sibling| &sibling.value));
         let mut checked = history.check_base(found, probes);
         if name.starts_with(COLLECTION) && replica.schemas().of(COLLECTION).0.field(key.field).is_some() {
             checked =
@@ -117,7 +119,8 @@ fn parents(ledger: &Ledger, dot: GlobalDot) -> impl Iterator<Item = GlobalDot> {
 }
 
 fn ancestors(ledger: &Ledger, dot: GlobalDot) -> Dots {
-    let (mut all, mut open) = (Dots::new(), vec![dot]);
+    let mut all = Dots::new();
+    let mut open = vec![dot];
     while let Some(dot) = open.pop() {
         if all.insert(dot) {
             open.extend(parents(ledger, dot));

@@ -79,7 +79,8 @@ impl History {
         (replica, number): (&Replica, u32),
         now_us: u64,
     ) -> Verdict {
-        let (name, receiver) = (&inbox.name, self.receivers.entry(inbox.name.clone()).or_default());
+        let name = &inbox.name;
+        let receiver = self.receivers.entry(inbox.name.clone()).or_default();
         let message = match delivery {
             Delivery::Message(message) => message,
             Delivery::Dropped(dropped) => {

@@ -49,7 +49,8 @@ pub fn check_planned(cut: &Cut, replica: &Replica, ledger: &Ledger) -> Verdict {
     let Some(partition) = reported.iter().find(has) else {
         return wrong("partitions", format!("no report has the sides {sides:?}: {reported:?}"));
     };
-    let (from_ms, until_ms) = (cut.epoch_ms + cut.from_us / 1_000, cut.epoch_ms + cut.until_us / 1_000);
+    let from_ms = cut.epoch_ms + cut.from_us / 1_000;
+    let until_ms = cut.epoch_ms + cut.until_us / 1_000;
     if partition.from_ms.abs_diff(from_ms) > BLUR_MS || partition.until_ms + BLUR_MS < until_ms {
         return wrong(
             "partitions",

@@ -23,7 +23,8 @@ pub fn check(past: &Past<'_>, at: HybridTime, replica: &Replica, ledger: &Ledger
             let is_alive = counts(&(number, seq)) && !op.killed_by.iter().any(counts) && has_history(op, replica);
             expected += usize::from(is_alive);
             if is_alive != found.binary_search(&entry).is_ok() {
-                let (verb, name) = (if is_alive { "lacks" } else { "wrongly has" }, ledger.name((number, seq)));
+                let verb = if is_alive { "lacks" } else { "wrongly has" };
+                let name = ledger.name((number, seq));
                 return wrong("history", format!("the state at {at:?} {verb} {name}, which is stamped {:?}", op.stamp));
             }
         }
@@ -45,8 +46,8 @@ fn committed(replica: &Replica, writer: &ReplicaId) -> u64 {
 }
 
 fn has_history(op: &Op, replica: &Replica) -> bool {
-    let (collection, field) =
-        (op.cell.split('/').next().unwrap_or_default(), op.cell.rsplit(' ').next().unwrap_or_default());
+    let collection = op.cell.split('/').next().unwrap_or_default();
+    let field = op.cell.rsplit(' ').next().unwrap_or_default();
     replica.schemas().of(collection).0.field(field.trim_end_matches("[…]")).is_none_or(|field| field.has_history)
 }
 

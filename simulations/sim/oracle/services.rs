@@ -71,7 +71,8 @@ impl Stability {
         let is_pulling =
             up().filter_map(|host| world.hosts[host].replica()).any(|it| it.sync().puller().current().is_some());
         if is_pulling || self.topology != topology {
-            (self.topology, self.disturbed_us) = (topology, world.now_us);
+            self.topology = topology;
+            self.disturbed_us = world.now_us;
         }
     }
 }
@@ -145,7 +146,8 @@ impl Services {
     ) -> Result<Option<Probe>, String> {
         let read = |replica| read_service(replica, &mock.address, world.now(host)).ok();
         let Some(shown) = world.hosts[host].replica().and_then(read) else { return Ok(None) };
-        let (spec, (delivery_ms, is_lossy)) = (&mock.spec, delivery_ms(world));
+        let spec = &mock.spec;
+        let (delivery_ms, is_lossy) = delivery_ms(world);
         let has_owner = group.iter().any(|host| spec.is_owner(&world.hosts[*host].name));
         let may_check = |host: &usize| {
             mock.blocked_at != Some(*host) && precedence(spec, mock.address.id(), &world.hosts[*host].name).is_some()
@@ -159,7 +161,8 @@ impl Services {
         if world.now_us < due_us || ![0, group.len()].contains(&routes) {
             return Ok(None);
         }
-        let (is_checked, has_route) = (group.iter().any(may_check), routes > 0);
+        let is_checked = group.iter().any(may_check);
+        let has_route = routes > 0;
         // The breaker changes only after several checks in a row.
         let has_followed = world.now_us >= due_us + u64::from(spec.failures) * INTERVAL_MS * 1_000;
         let is_closed = shown.breaker == BreakerState::Closed;
@@ -177,7 +180,8 @@ impl Services {
             _ => matches!(shown.health, Health::Failing | Health::Unconfirmed),
         };
         if !is_right {
-            let (mode, for_ms) = (mock.mode, (world.now_us - mock.changed_us) / 1_000);
+            let mode = mock.mode;
+            let for_ms = (world.now_us - mock.changed_us) / 1_000;
             let truth = format!("{} is {mode:?} since {for_ms} ms, for the hosts {group:?}", mock.address);
             return Err(format!("{truth}, but {} shows {shown:?}", crate::node_name(host)));
         }
@@ -211,7 +215,8 @@ pub(super) fn settled_group(world: &World, host: usize) -> Option<Vec<usize>> {
 
 /// The time that a report may take to a linked node. The flag is true if the node may miss reports.
 pub(super) fn delivery_ms(world: &World) -> (u64, bool) {
-    let (network, limits) = (&world.plan.scenario.network, &world.plan.scenario.limits);
+    let network = &world.plan.scenario.network;
+    let limits = &world.plan.scenario.limits;
     let is_tight = ["live_window_bytes", "parked_batches", "parked_bytes"].iter().any(|it| limits.contains_key(*it));
     let is_bad = network.drop > 0.0 || network.loss > 0.0 || network.kilobytes_per_s > 0;
     // One of the rare code paths skips a batch.

@@ -91,7 +91,8 @@ impl Session {
 
     /// Advances the token as the API does, and passes it through its text form.
     fn answered(&mut self, replica: &Replica, shadow: &Shadow, seen: impl Fn(&Clock) -> SessionToken) -> Verdict {
-        let (stable, before) = (replica.membership().stable(), self.token.dropped());
+        let stable = replica.membership().stable();
+        let before = self.token.dropped();
         self.token.merge(&seen(&stable));
         replica.sessions().shorten_token(&mut self.token, &stable);
         self.token = self.token.to_string().parse().unwrap_or_default();
@@ -100,7 +101,8 @@ impl Session {
             let stayed = |node: &NodeId| self.members.as_ref().is_none_or(|members| members.contains(node));
             self.members = Some(replica.members().present().filter(stayed).collect());
         }
-        let (len, limit) = (self.token.entries.len(), replica.config().limits.token_replicas);
+        let len = self.token.entries.len();
+        let limit = replica.config().limits.token_replicas;
         let dropped = self.token.dropped();
         let is_needless =
             (dropped != before && len < limit) || (dropped == Some(Dropped::Writes) && self.written.len() <= limit);

@@ -22,7 +22,8 @@ fn state(fields: &Fields) -> TaskState {
 /// Checks that each change of state is allowed, and that a final state never changes. The history may have gaps,
 /// because it contains only the decisions that a client received.
 pub fn check(task: &str, history: &History) -> Verdict {
-    let (mut last, mut ended) = (None::<(u64, TaskState)>, None::<(u64, TaskState)>);
+    let mut last = None::<(u64, TaskState)>;
+    let mut ended = None::<(u64, TaskState)>;
     for (version, fields) in history.of(task) {
         // The freed register of a deleted task is empty, like that of a new one. Any decision in it is still wrong.
         if fields.iter().next().is_none() && history.was_deleted(task) {

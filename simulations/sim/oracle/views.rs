@@ -39,7 +39,8 @@ impl WatchedCopy {
     /// Brings the copy up to date, and compares it. Unless the check is `thorough`, it skips the documents whose cells
     /// are the same.
     pub fn check(&mut self, replica: &Replica, thorough: bool) -> Verdict {
-        let (state, rule_changes) = (replica.state(), replica.schemas().rule_changes());
+        let state = replica.state();
+        let rule_changes = replica.schemas().rule_changes();
         let read = |name: &str| Some((replica.view(name)?.fields, state.document(name)?.clone()));
         // A new schema or policy changes what documents show, and no watch reports that: see `docs/limits.md`.
         if replica.conflicts().is_behind() {
@@ -117,7 +118,8 @@ pub fn check_alike(all: &[(usize, Answers)]) -> Verdict {
     for (host, (question, answer)) in all.iter().flat_map(|(host, answers)| answers.iter().map(move |it| (*host, it))) {
         let (other, others) = *first.entry(question).or_insert((host, answer));
         if others != answer {
-            let (host, other) = (node_name(host), node_name(other));
+            let host = node_name(host);
+            let other = node_name(other);
             return wrong("views", format!("about {question}, {other} says {others}, but {host} says {answer}"));
         }
     }

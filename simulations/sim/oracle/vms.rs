@@ -85,7 +85,8 @@ fn check_host(vm: &str, guard: &Guard) -> Verdict {
     if host.as_ref().and_then(|host| host.as_str()) == holder {
         return Ok(());
     }
-    let (token, version) = (guard.lock.token, guard.fields.version);
+    let token = guard.lock.token;
+    let version = guard.fields.version;
     wrong("vms", format!("version {version} says that {vm} runs on {host:?}, but {holder:?} holds the token {token}"))
 }
 
@@ -103,7 +104,8 @@ struct Pin {
 impl Pins {
     pub fn order_begins(&mut self, vm: usize) {
         let pin = self.0.entry(vm).or_default();
-        (pin.begun, pin.host) = (pin.begun + 1, None);
+        pin.begun = pin.begun + 1;
+        pin.host = None;
     }
 
     pub fn order_ends(&mut self, vm: usize) {

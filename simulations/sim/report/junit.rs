@@ -24,10 +24,12 @@ pub fn junit(cases: &[Case]) -> String {
     // Writing to a string does not fail.
     let _ = writeln!(xml, "<testsuite name=\"simulations\" tests=\"{}\" failures=\"{failures}\">", cases.len());
     for case in cases {
-        let (name, seeds) = (escape(&case.scenario), escape(&case.seeds));
+        let name = escape(&case.scenario);
+        let seeds = escape(&case.seeds);
         let _ = writeln!(xml, "  <testcase classname=\"{name}\" name=\"seeds {seeds}\" time=\"{:.3}\">", case.seconds);
         for (seed, story) in &case.failures {
-            let (found, story) = (escape(&story.text), escape(&story.to_string()));
+            let found = escape(&story.text);
+            let story = escape(&story.to_string());
             let _ = writeln!(xml, "    <failure message=\"seed {seed}: {found}\">{story}</failure>");
         }
         xml.push_str("  </testcase>\n");
@@ -57,8 +59,8 @@ mod tests {
 
     #[test]
     fn failures_are_reported_and_escaped() {
-        let (text, repeat) =
-            ("state: a < b & \"c\"\u{1}".to_owned(), Some("folkmoot sim replay x --seed 7".to_owned()));
+        let text = "state: a < b & \"c\"\u{1}".to_owned();
+        let repeat = Some("folkmoot sim replay x --seed 7".to_owned());
         let failure = (7, Story { text, repeat, ..Story::default() });
         let case = Case { scenario: "x".into(), seeds: "1..9".into(), seconds: 1.5, failures: vec![failure] };
         let xml = junit(&[case]);

@@ -103,7 +103,8 @@ fn the_first_seeds_of_each_scenario_pass() {
 #[ignore = "slow: tries many seeds"]
 fn a_seed_replays_to_the_byte() {
     for_each(&SCENARIOS, |scenario| {
-        let (name, again) = (&scenario.name, run(scenario, 1, RunOptions::default()));
+        let name = &scenario.name;
+        let again = run(scenario, 1, RunOptions::default());
         assert_eq!(again.hash, passed(name, 1).hash, "{name}");
         assert_ne!(again.hash, passed(name, 2).hash, "{name}");
     });
@@ -231,7 +232,8 @@ fn check_found(name: &str, mutant: Mutant, oracle: &str) {
 /// Asserts that some seed gives the expected finding for a planted bug. The seed in MUTANTS.md comes first, which saves
 /// the search for as long as that seed still finds the bug.
 fn search(name: &str, mutant: Mutant, seeds: impl Iterator<Item = u64>, is_expected: impl Fn(&Finding) -> bool) {
-    let (scenario, listed) = (scenario(name), listed_seed(name, mutant));
+    let scenario = scenario(name);
+    let listed = listed_seed(name, mutant);
     let mut tried = 0;
     let finds = |seed: &u64| {
         tried += 1;
@@ -244,8 +246,8 @@ fn search(name: &str, mutant: Mutant, seeds: impl Iterator<Item = u64>, is_expec
 
 /// The seed with which MUTANTS.md says that this scenario finds the bug.
 fn listed_seed(name: &str, mutant: Mutant) -> Option<u64> {
-    let (table, start) =
-        (fs::read_to_string(simulations().join("MUTANTS.md")).unwrap(), format!("| `{}` |", mutant.name()));
+    let table = fs::read_to_string(simulations().join("MUTANTS.md")).unwrap();
+    let start = format!("| `{}` |", mutant.name());
     let mut cells = table.lines().find(|row| row.starts_with(&start))?.split('|').map(str::trim);
     cells.find(|cell| *cell == name)?;
     cells.next()?.parse().ok()
@@ -271,7 +273,8 @@ fn the_reference_model_finds_three_wrong_merges() {
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn merges_are_right_and_a_stable_value_as_the_base_is_found() {
-    let (name, mut probes) = ("merges-find-their-base", Probes::default());
+    let name = "merges-find-their-base";
+    let mut probes = Probes::default();
     for seed in 1..=4 {
         probes.add(&passed(name, seed).probes);
     }
@@ -341,7 +344,8 @@ fn the_fleet_at_work_gives_the_same_result_for_the_same_seed() {
         assert_eq!(outcome.finding, None, "seed {seed}");
         (outcome.hash, outcome.statistics, outcome.probes)
     };
-    let (first, other) = (result(1), result(2));
+    let first = result(1);
+    let other = result(2);
     assert_eq!(first, result(1));
     assert!(first.0 != other.0 && first.1 != other.1 && first.2 != other.2);
     let of_each_kind = [
@@ -492,7 +496,8 @@ fn a_vm_that_two_hosts_run_at_once_is_found() {
 fn eviction_needs_a_quorum_and_the_member_returns_below_the_collection_floor() {
     // Another fault could hit the host that is to be evicted.
     let scenario = Scenario { extra_faults: Some(false), ..scenario("evicted-returns") };
-    let (mut refused, mut below) = (0, 0);
+    let mut refused = 0;
+    let mut below = 0;
     for seed in 1..=8 {
         let outcome = run(&scenario, seed, RunOptions::default());
         assert_eq!(outcome.finding, None, "seed {seed}");

@@ -134,7 +134,8 @@ pub(super) fn file(file: &Path, known: &Known, complete: bool, output: Output) -
 }
 
 fn sound(file: &Path, imported: &Imported, known: &Known, complete: bool, output: Output) -> Result<(), Error> {
-    let (report, node) = (&imported.report, imported.node.to_string());
+    let report = &imported.report;
+    let node = imported.node.to_string();
     let last = imported.head.map(|head| head.index);
     let proof = proof_of(imported, known);
     let upto = last.map(|last| format!(" up to record {last}")).unwrap_or_default();

@@ -24,7 +24,8 @@ pub async fn recent(file: Option<PathBuf>) -> Probe<String> {
 }
 
 fn tail(path: &Path, bytes_max: u64) -> io::Result<String> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut bytes = Vec::new();
     let start = file.seek(SeekFrom::End(0))?.saturating_sub(bytes_max);
     file.seek(SeekFrom::Start(start))?;
     file.take(bytes_max).read_to_end(&mut bytes)?;

@@ -93,8 +93,8 @@ fn host(facts: &Facts) -> Value {
 
 fn list(listing: &Listing) -> Content {
     let line = |Entry { path, is_dir, owner, mode, bytes, modified_s }: &Entry| {
-        let (modified, slash) =
-            (Timestamp::from_second(*modified_s).unwrap_or_default(), if *is_dir { "/" } else { "" });
+        let modified = Timestamp::from_second(*modified_s).unwrap_or_default();
+        let slash = if *is_dir { "/" } else { "" };
         format!("{mode:03o} {:<10} {bytes:>12} {modified} {}{slash}\n", owner.name, path.display())
     };
     let gap = listing.gap.iter().map(|gap| format!("This list is not complete: {gap}\n"));

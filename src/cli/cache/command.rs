@@ -103,7 +103,8 @@ pub struct KeepArgs {
 
 impl KeepArgs {
     pub fn entry(&self, key: String, value: Value, lease: Option<String>) -> CacheEntry {
-        let (ttl_ms, tags) = (self.ttl.map(|ttl| ttl.0), self.tags.clone());
+        let ttl_ms = self.ttl.map(|ttl| ttl.0);
+        let tags = self.tags.clone();
         CacheEntry { key, value, lease, ttl_ms, tags, replicate: self.replicate }
     }
 

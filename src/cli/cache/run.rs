@@ -113,7 +113,9 @@ pub async fn warm(cache: CacheClient<'_>, args: WarmArgs, output: Output) -> Res
     let keys: Vec<&str> = text.lines().filter(|line| !line.is_empty()).collect();
     keys.iter().try_for_each(|key| fill.check(key))?;
     let mut results = stream::iter(keys).map(|key| fill.warm(cache, key, output)).buffer_unordered(jobs.into());
-    let (mut present, mut computed, mut failed) = (0, 0, 0);
+    let mut present = 0;
+    let mut computed = 0;
+    let mut failed = 0;
     while let Some(result) = results.next().await {
         match result? {
             Warmed::Present => present += 1,
@@ -236,7 +238,8 @@ async fn execute(command: &[OsString], shows: bool, output: Output) -> Result<Op
         Error::Exited(code)
     })?;
     let failed = |error: io::Error| Error::Failed(format!("cannot follow {}: {error}", program.display()));
-    let (mut kept, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
+    let mut kept = Vec::new();
+    let mut buffer = vec![0; 64 << 10];
     while let Some(stdout) = &mut child.stdout
         && let len @ 1.. = stdout.read(&mut buffer).await.map_err(failed)?
     {
@@ -273,7 +276,8 @@ fn print(value: &Value, output: Output) -> Result<(), Error> {
 /// The key is a hash, because arguments can be long, and can contain secrets.
 fn key_of(command: &[OsString]) -> Result<String, Error> {
     let lost = |error| Error::Failed(format!("cannot find the working directory ({error}): change it, or use --key"));
-    let (mut hasher, dir) = (blake3::Hasher::new(), std::env::current_dir().map_err(lost)?.into_os_string());
+    let mut hasher = blake3::Hasher::new();
+    let dir = std::env::current_dir().map_err(lost)?.into_os_string();
     for part in std::iter::once(&dir).chain(command) {
         hasher.update(part.as_bytes()).update(&[0]);
     }

@@ -85,7 +85,8 @@ impl Hosts {
     fn values(&self, siblings: &[Sibling]) -> String {
         let width = siblings.iter().map(|sibling| word(self.writer(sibling)).chars().count()).max().unwrap_or(0);
         let line = |(n, sibling): (usize, &Sibling)| {
-            let (host, time) = (word(self.writer(sibling)), Time(HybridTime::end_of_ms(sibling.at)));
+            let host = word(self.writer(sibling));
+            let time = Time(HybridTime::end_of_ms(sibling.at));
             format!("{n:>3}  {host:<width$}  {time}  {}", word(&sibling.value.to_string()))
         };
         Vec::from_iter((1..).zip(siblings).map(line)).join("\n")

@@ -103,8 +103,11 @@ impl Job<'_> {
             let stop_at = keeper.renewed_from(due).await.map(|()| deadline(keeper));
             Some((stop_at, keeper))
         });
-        let (mut renewals, mut orders) = (Box::pin(renewals), pin!(orders.fuse()));
-        let (mut may_run, mut lost, mut descendants) = (false, None, Descendants::default());
+        let mut renewals = Box::pin(renewals);
+        let mut orders = pin!(orders.fuse());
+        let mut may_run = false;
+        let mut lost = None;
+        let mut descendants = Descendants::default();
         let ending = loop {
             let order = tokio::select! {
                 biased;

@@ -85,9 +85,11 @@ pub struct RunArgs {
 }
 
 pub async fn run(args: RunArgs, api: &ApiArg, client: &Client, output: Output) -> Result<(), Error> {
-    let (nodes, holder) = (client.failover(), args.holder.clone().unwrap_or_else(host_name));
+    let nodes = client.failover();
+    let holder = args.holder.clone().unwrap_or_else(host_name);
     let once = args.once.as_ref().map(|period| Once::new(&nodes, &args.name, period, &holder, args.again, output));
-    let (once, signals) = (once.transpose()?, Relay::listen()?);
+    let once = once.transpose()?;
+    let signals = Relay::listen()?;
     let wait_until = Deadline::after(Duration::from_millis(args.wait.0));
     let node = api.variables(client);
     let mut runner =
@@ -153,10 +155,13 @@ impl<'a> Runner<'a> {
 
     /// Also returns the time just before the request.
     async fn acquire(&self) -> Result<(LockGrant, Duration), folkmoot_client::Error> {
-        let (nodes, name, lease) = (self.nodes, self.args.name.as_str(), self.args.lease);
+        let nodes = self.nodes;
+        let name = self.args.name.as_str();
+        let lease = self.args.lease;
         // All attempts with an unknown outcome have the same id, so that they get the same grant.
         let new_id = || format!("{:032x}", rand::random::<u128>());
-        let (mut id, lease_ms) = (new_id(), lease.as_millis() as u64);
+        let mut id = new_id();
+        let lease_ms = lease.as_millis() as u64;
         loop {
             let acquire = |client: Client, wait_ms| {
                 let request = LockRequest { holder: self.holder.clone(), lease_ms, wait_ms, request: Some(id.clone()) };
@@ -214,8 +219,11 @@ impl<'a> Runner<'a> {
         let mut variables = vec![(LOCK, self.args.name.clone()), writes_variable(self.writes_may_be_missing)];
         variables.extend(self.args.once.clone().map(|period| (PERIOD, period)));
         let stdin = std::io::stdin().as_fd().try_clone_to_owned().map_err(cannot_start)?;
-        let (command, stdout, stderr) = (self.args.command.as_slice(), Stdio::inherit(), Stdio::inherit());
-        let (node, uses_terminal) = (self.node.as_slice(), has_terminal());
+        let command = self.args.command.as_slice();
+        let stdout = Stdio::inherit();
+        let stderr = Stdio::inherit();
+        let node = self.node.as_slice();
+        let uses_terminal = has_terminal();
         let job = Job { command, variables, node, stdin, stdout, stderr, uses_terminal, report: None };
         let orders = async_stream::stream! {
             loop {

@@ -71,9 +71,14 @@ impl<'a> Once<'a> {
         holding: &Holding<'_>,
         every_ms: Option<u64>,
     ) -> Result<Start, folkmoot_client::Error> {
-        (self.run.token, self.run.started_ms, self.is_reserved) = (holding.token(), now_ms(), true);
-        let (keeper, run, again) = (holding.keeper(), &self.run, self.again);
-        let (replaced, abandoned) = (RefCell::new(&mut self.replaced), RefCell::new(Vec::new()));
+        self.run.token = holding.token();
+        self.run.started_ms = now_ms();
+        self.is_reserved = true;
+        let keeper = holding.keeper();
+        let run = &self.run;
+        let again = self.again;
+        let replaced = RefCell::new(&mut self.replaced);
+        let abandoned = RefCell::new(Vec::new());
         let last_period = RefCell::new(None);
         let begin = |runs: &mut Runs| {
             // This process still holds the lock after it has read the record. So no other run in the record is alive.
@@ -131,11 +136,13 @@ impl<'a> Once<'a> {
         self.is_reserved = false;
         let own_code = matches!(state, RunState::Done | RunState::Failed).then_some(code);
         let ended = Run { state, code: own_code, ended_ms: Some(now_ms()), ..self.run.clone() };
-        let (end, period) = (|runs: &mut Runs| runs.end(&ended), &ended.period);
+        let end = |runs: &mut Runs| runs.end(&ended);
+        let period = &ended.period;
         let report = |client| change(client, &self.address, &end);
         let mut answer = self.nodes.each(DECISION_TIME, &report).await;
         if let Some(error) = answer.as_ref().err().filter(|error| error.is_temporary()) {
-            let (cause, seconds) = (error.cause(), REPORT_TIME.as_secs());
+            let cause = error.cause();
+            let seconds = REPORT_TIME.as_secs();
             self.output.say(format!("folkmoot: cannot record the end of {period}, trying for {seconds} s: {cause}"));
             tokio::select! {
                 later = self.nodes.until(boot_time() + REPORT_TIME, DECISION_TIME, &report) => answer = later,
@@ -200,7 +207,8 @@ fn cells(run: &Run) -> [String; 7] {
     let started = Timestamp::from_millisecond(started_ms.cast_signed()).unwrap_or_default();
     let code = run.code.map(|code| code.to_string()).unwrap_or_default();
     let took = run.ended_ms.map(|ms| format!("{:.1} s", ms.saturating_sub(*started_ms) as f64 / 1e3));
-    let (state, started) = (state.name().to_owned(), format!("{started:.0}"));
+    let state = state.name().to_owned();
+    let started = format!("{started:.0}");
     [period.clone(), state, code, holder.clone(), token.to_string(), started, took.unwrap_or_default()]
 }
 
@@ -232,7 +240,8 @@ async fn change<T>(
     address: &Address,
     edit: &impl Fn(&mut Runs) -> T,
 ) -> Result<T, folkmoot_client::Error> {
-    let (path, mut tries) = (format!("/{FIELD}"), 0);
+    let path = format!("/{FIELD}");
+    let mut tries = 0;
     let by_quorum = WriteOptions { durability: Some(Durability::Quorum), ..WriteOptions::default() };
     loop {
         let (before, value) = read(&client, address).await?;

@@ -101,7 +101,9 @@ pub async fn work(args: WorkArgs, api: &ApiArg, client: &Client, output: Output)
         wait_ms: CLAIM_WAIT.as_millis() as u64,
         host: Some(host_name()),
     };
-    let (nodes, node, stage) = (client.failover(), api.variables(client), watch::Sender::new(Stage::Working));
+    let nodes = client.failover();
+    let node = api.variables(client);
+    let stage = watch::Sender::new(Stage::Working);
     let (busy, failing_since, is_drained, has_named_stuck) = Default::default();
     let worker = Worker { args, request, nodes, node, stage, busy, failing_since, is_drained, has_named_stuck, output };
     let listen = async {
@@ -140,7 +142,8 @@ struct Worker {
 impl Worker {
     /// Works on one task after the other.
     async fn serve(&self) -> Result<(), Error> {
-        let (queue, request) = (self.args.queue.as_str(), &self.request);
+        let queue = self.args.queue.as_str();
+        let request = &self.request;
         let claim = |client: Client| async move { client.queues().claim(queue, request).await };
         while self.stage() == Stage::Working {
             let asked = boot_time();
@@ -181,7 +184,8 @@ impl Worker {
 
     /// Returns the error if waiting cannot help. With `--until-empty`, the worker does not wait forever.
     async fn wait_after(&self, error: folkmoot_client::Error) -> Result<(), Error> {
-        let (since, now) = (self.failing_since.get(), boot_time());
+        let since = self.failing_since.get();
+        let now = boot_time();
         if !error.is_temporary() || self.args.until_empty && since.is_some_and(|since| now >= since + REPORT_TIME) {
             return Err(error.into());
         }
@@ -210,7 +214,9 @@ impl Worker {
     }
 
     async fn work_on(&self, claim: &TaskClaim, asked: Duration) -> Result<(), Error> {
-        let (id, token, nodes) = (claim.task.id.as_str(), claim.token, &self.nodes.with_grant(&claim.clock));
+        let id = claim.task.id.as_str();
+        let token = claim.token;
+        let nodes = &self.nodes.with_grant(&claim.clock);
         warn_of_writes(claim.writes_may_be_missing, self.output);
         let mut holding = Holding::new(&self.nodes, Leased::Task, id, token, asked, self.args.lease);
         // The state `running` only informs people, so an error does not matter.
@@ -256,7 +262,8 @@ impl Worker {
         holding: &Holding<'_>,
         captured: &mut Captured,
     ) -> Result<JobOutcome, Error> {
-        let (stdout, stderr) = (pipe::pipe().map_err(cannot_start)?, pipe::pipe().map_err(cannot_start)?);
+        let stdout = pipe::pipe().map_err(cannot_start)?;
+        let stderr = pipe::pipe().map_err(cannot_start)?;
         let results = (!results.is_empty()).then(|| results_file(results)).transpose().map_err(cannot_start)?;
         let job = Job {
             command: &self.args.command,
@@ -281,8 +288,8 @@ impl Worker {
                 () = self.stopping() => Order::Stop,
             }
         });
-        let (run, read) =
-            (pin!(job.run(holding, stop, self.output)), pin!(captured.read(stdout.1, stderr.1, self.output)));
+        let run = pin!(job.run(holding, stop, self.output));
+        let read = pin!(captured.read(stdout.1, stderr.1, self.output));
         match select(run, read).await {
             Either::Left((outcome, read)) => {
                 let _ = tokio::time::timeout(OUTPUT_WAIT, read).await;

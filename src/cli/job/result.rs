@@ -68,7 +68,8 @@ impl Captured {
     /// The way in which the command has ended, and then the last lines of its stderr.
     pub fn error(&self, ending: String) -> String {
         let text = String::from_utf8_lossy(&self.errors);
-        let (is_cut, text) = (self.errors.len() == END_BYTES, text.trim());
+        let is_cut = self.errors.len() == END_BYTES;
+        let text = text.trim();
         match text.split_once('\n').filter(|_| is_cut).map_or(text, |(_, whole_lines)| whole_lines) {
             "" => ending,
             lines => format!("{ending}: {}", redact(lines)),

@@ -96,7 +96,8 @@ impl<'a> Standby<'a> {
         if is_host {
             self.earlier_run(&vm)?;
         }
-        let (worker, lease_ms) = (self.worker.to_owned(), lease.as_millis() as u64);
+        let worker = self.worker.to_owned();
+        let lease_ms = lease.as_millis() as u64;
         let request = &VmRunRequest { worker, lease_ms, wait_ms: 0, supervisor: true };
         let run = |client: Client| async move {
             let asked = boot_time();
@@ -108,7 +109,8 @@ impl<'a> Standby<'a> {
 
     /// The reason why this worker should not ask for the VM now.
     fn obstacle(&mut self, vm: &Vm) -> Option<String> {
-        let (id, since) = (self.id, self.yields_since.take().unwrap_or_else(boot_time));
+        let id = self.id;
+        let since = self.yields_since.take().unwrap_or_else(boot_time);
         match (&vm.host, &vm.migration) {
             _ if vm.keep_stopped => Some(VmError::KeptStopped(id.to_owned()).to_string()),
             (Some(host), _) if !vm.failover.is_auto() => {
@@ -145,7 +147,8 @@ impl<'a> Standby<'a> {
 
     async fn report_earlier_run(&self, vm: &Vm, until: Deadline) -> Result<(), Error> {
         let Some(token) = self.earlier_run(vm)? else { return Ok(()) };
-        let (id, request) = (self.id, &VmStopRequest { worker: self.worker.to_owned(), token, supervisor: true });
+        let id = self.id;
+        let request = &VmStopRequest { worker: self.worker.to_owned(), token, supervisor: true };
         match self.nodes.within(until, |client: Client| async move { client.vms().stop(id, request).await }).await {
             Ok(_) => self.output.say(format!("reported that VM {id} no longer runs here under the token {token}")),
             Err(error) if error.status() == Some(409) => {}

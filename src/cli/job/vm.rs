@@ -88,7 +88,9 @@ pub async fn supervise(args: VmRunArgs, api: &ApiArg, client: &Client, output: O
     if args.command.iter().any(|word| word == "-daemonize" || word == "--daemonize") {
         return Err(Error::Usage("the VM must stay in the foreground: leave out -daemonize".to_owned()));
     }
-    let (nodes, worker, signals) = (client.failover(), args.worker(), Relay::listen()?);
+    let nodes = client.failover();
+    let worker = args.worker();
+    let signals = Relay::listen()?;
     let node = api.variables(client);
     let supervisor = Supervisor { args, api, nodes, node, worker, lease, is_leaving: Cell::new(false), output };
     exit_with(supervisor.run(signals).await, output)
@@ -158,7 +160,8 @@ impl Supervisor<'_> {
 
     /// Returns when no process of the VM is left.
     async fn run_with(&self, holding: &mut Holding<'_>, signals: &mut Relay) -> Result<RunEnd, Error> {
-        let (id, token) = (&self.args.id, holding.token());
+        let id = &self.args.id;
+        let token = holding.token();
         if let Err(error) = holding.refresh().await {
             self.output.say(format!("VM {id} was not started: {}", error.cause()));
             return Ok(RunEnd::NotStarted);
@@ -237,7 +240,8 @@ impl Supervisor<'_> {
 
     /// Reports the stop, which ends the lease. After a signal, it tries each node only once more.
     async fn report(&self, token: u64, signals: &mut Relay) {
-        let (id, worker) = (self.args.id.as_str(), &self.worker);
+        let id = self.args.id.as_str();
+        let worker = &self.worker;
         let request = &VmStopRequest { worker: worker.clone(), token, supervisor: true };
         let stop = |client: Client| async move { client.vms().stop(id, request).await };
         let end = if self.is_leaving.get() { Duration::ZERO } else { boot_time() + REPORT_TIME };

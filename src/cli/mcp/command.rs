@@ -90,7 +90,8 @@ async fn serve(server: Server, on_close: watch::Sender<bool>, output: Output) ->
     if std::io::stdin().is_terminal() {
         output.say("waiting for an MCP client on stdin. Press Ctrl-C to stop. See `folkmoot mcp --help`");
     }
-    let (mut signals, stdio) = (Relay::listen()?, Stdio::open(on_close.clone(), output));
+    let mut signals = Relay::listen()?;
+    let stdio = Stdio::open(on_close.clone(), output);
     let serving = async {
         match server.clone().serve(stdio).await {
             Ok(running) => running.waiting().await.map(drop).map_err(|error| Error::Failed(error.to_string())),

@@ -104,8 +104,10 @@ fn ends_lease(Request { method, path, .. }: &Request) -> bool {
 impl Gateway for OverHttp {
     fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, Failure>> {
         Box::pin(async move {
-            let (seen, mut warning) = (self.clock.lock().clone(), None);
-            let (mut sent, tells_gap) = (seen.clone(), ends_lease(&request) && self.has_gap.load(Ordering::Relaxed));
+            let seen = self.clock.lock().clone();
+            let mut warning = None;
+            let mut sent = seen.clone();
+            let tells_gap = ends_lease(&request) && self.has_gap.load(Ordering::Relaxed);
             if tells_gap {
                 sent.merge(&SessionToken::INCOMPLETE);
             }

@@ -39,7 +39,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// A client of the node on this host. Starts the node if none answers.
 pub(super) async fn connect(api: &ApiArg, output: Output) -> Result<Client, Error> {
     check_working_dir()?;
-    let (started, mut child, mut log_start) = (Instant::now(), None::<Child>, 0);
+    let started = Instant::now();
+    let mut child = None::<Child>;
+    let mut log_start = 0;
     loop {
         let unreachable = match local_client(api)?.get("/healthz").await {
             // A node opens its port before its socket. The socket exists by now, and we need no token there.
@@ -103,7 +105,8 @@ pub(super) async fn stop(output: Output) -> Result<(), Error> {
     let dir = data_dir()?;
     let path = dir.join(PID_FILE);
     let failed = |error: io::Error| Error::Failed(format!("cannot stop the node in {}: {error}", dir.display()));
-    let (started, mut stopped) = (Instant::now(), false);
+    let started = Instant::now();
+    let mut stopped = false;
     while path.exists() && lock(&path).map_err(failed)?.is_none() {
         // The file is empty for a moment while the node starts.
         let id = std::fs::read_to_string(&path).map_err(failed)?.trim().parse::<i32>().ok();

@@ -48,10 +48,12 @@ pub(super) fn read(path: &Path) -> Result<Graph, Error> {
 }
 
 pub(super) async fn import(call: &Call, Graph { entities, relations }: Graph, output: Output) -> Result<(), Error> {
-    let (entity_count, relation_count) = (entities.len() as u64, relations.len() as u64);
+    let entity_count = entities.len() as u64;
+    let relation_count = relations.len() as u64;
     // Entities come first, because a relation records the creations of its entities.
     let entities = entities.into_iter().flat_map(split).collect();
-    let (entities, relations) = (parts(entities, PART_LEN_MAX), parts(relations, PART_LEN_MAX));
+    let entities = parts(entities, PART_LEN_MAX);
+    let relations = parts(relations, PART_LEN_MAX);
     let of_entities = entities.into_iter().map(|entities| Graph { entities, ..Graph::default() });
     let of_relations = relations.into_iter().map(|relations| Graph { relations, ..Graph::default() });
     for part in of_entities.chain(of_relations) {
@@ -82,7 +84,8 @@ fn split(Entity { name, entity_type, observations }: Entity) -> Vec<Entity> {
 }
 
 fn parts<T: Serialize>(items: Vec<T>, len_max: usize) -> Vec<Vec<T>> {
-    let (mut parts, mut bytes) = (Vec::<Vec<T>>::new(), 0);
+    let mut parts = Vec::<Vec<T>>::new();
+    let mut bytes = 0;
     for item in items {
         let len = json!(item).to_string().len();
         bytes += len;

@@ -58,12 +58,15 @@ pub struct TemplateArgs {
 }
 
 pub async fn template(args: TemplateArgs, output: Output) -> Result<(), Error> {
-    let (client, mut signals) = (args.api.client()?, Signals::listen()?);
+    let client = args.api.client()?;
+    let mut signals = Signals::listen()?;
     render::check(&args.input)?;
     if args.input.canonicalize().ok() == args.out.canonicalize().ok() {
         return Err(Error::Usage("the result would replace the template: choose another OUT".to_owned()));
     }
-    let (mut sources, mut failure, mut pause) = (Sources::new(&client), None, PAUSE_MIN);
+    let mut sources = Sources::new(&client);
+    let mut failure = None;
+    let mut pause = PAUSE_MIN;
     loop {
         let mut used = BTreeSet::new();
         let rendered = tokio::select! {

@@ -38,7 +38,8 @@ pub fn check(path: &Path) -> Result<(), Error> {
 
 /// Sets `used` also if the template fails, because a change of that data may repair it.
 pub async fn render(client: &Client, path: &Path, used: &mut BTreeSet<Source>) -> Result<String, Error> {
-    let ((name, source), mut environment) = (load(path)?, environment()?);
+    let (name, source) = load(path)?;
+    let mut environment = environment()?;
     let reader = Arc::new(Reader { client: client.clone(), runtime: Handle::current(), used: Mutex::default() });
     let functions: [(_, Function); 3] = [("service", Reader::service), ("doc", Reader::doc), ("docs", Reader::docs)];
     for (name, function) in functions {
@@ -57,7 +58,8 @@ pub async fn render(client: &Client, path: &Path, used: &mut BTreeSet<Source>) -
 impl Reader {
     /// The available instances of a service. A proxy would refuse its whole file for one instance without a port.
     fn service(&self, name: String, options: &Kwargs) -> Called {
-        let (service, tag) = (Some(name), options.get("tag")?);
+        let service = Some(name);
+        let tag = options.get("tag")?;
         let view = |InstanceStatus { instance, address, endpoint, .. }| {
             json!({
                 "service": instance.service, "node": instance.node, "id": instance.id, "address": address,
@@ -90,7 +92,8 @@ impl Reader {
     /// The fields of the documents of a collection, by their ids.
     fn docs(&self, collection: String, options: &Kwargs) -> Called {
         let search = Search { filter: options.get("where")?, ..Search::default() };
-        let (mut pages, mut all) = (Pages::new(&collection, None).search(search), BTreeMap::new());
+        let mut pages = Pages::new(&collection, None).search(search);
+        let mut all = BTreeMap::new();
         self.used.lock().insert(Source::Collection(collection));
         while let Some(page) = self.runtime.block_on(pages.next(&self.client, PAGE)).map_err(invalid)? {
             all.extend(page.into_iter().map(|document| (document.id, document.fields)));

@@ -94,7 +94,8 @@ async fn watch_instances(client: &Client, service: Option<String>, changed: &Not
 }
 
 async fn watch_documents(client: &Client, prefix: String, changed: &Notify) {
-    let (mut watch, mut is_first) = (client.watch(WatchOptions { prefix: Some(prefix), ..Default::default() }), true);
+    let mut watch = client.watch(WatchOptions { prefix: Some(prefix), ..Default::default() });
+    let mut is_first = true;
     while let Ok(event) = watch.step().await {
         if std::mem::take(&mut is_first) || event.is_some() {
             changed.notify_one();

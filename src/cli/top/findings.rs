@@ -68,8 +68,8 @@ pub fn findings(snapshot: &Snapshot) -> Vec<Finding> {
         add(Tone::Warn, format!("{subject} behind"), advice);
     }
     if let count @ 1.. = snapshot.conflicts.len() {
-        let (more, verb) =
-            (if snapshot.more_conflicts { "Over " } else { "" }, if count == 1 { "waits" } else { "wait" });
+        let more = if snapshot.more_conflicts { "Over " } else { "" };
+        let verb = if count == 1 { "waits" } else { "wait" };
         let title = format!("{more}{} {verb} for a decision", many(count as u64, "conflict"));
         add(Tone::Warn, title, "`folkmoot conflicts show ID` compares the values.");
     }

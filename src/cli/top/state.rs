@@ -95,7 +95,9 @@ pub struct State {
 impl State {
     pub fn new(snapshot: Snapshot, now: Instant) -> Self {
         let lags = VecDeque::from([snapshot.largest_lag()]);
-        let (rates, member_rates, earlier) = (VecDeque::new(), BTreeMap::new(), VecDeque::new());
+        let rates = VecDeque::new();
+        let member_rates = BTreeMap::new();
+        let earlier = VecDeque::new();
         Self { snapshot, read_at: now, failure: None, rates, lags, member_rates, earlier }
     }
 
@@ -111,7 +113,8 @@ impl State {
             self.earlier.pop_front();
         }
         self.earlier.push_back((self.read_at, self.snapshot.lag.clone()));
-        let ((since, before), after) = (&self.earlier[0], &snapshot.lag);
+        let (since, before) = &self.earlier[0];
+        let after = &snapshot.lag;
         let seconds = now.duration_since(*since).as_secs_f64().max(0.001);
         // A count can fall, for example after a restore.
         let rate = |before: u64, after: u64| (after.saturating_sub(before) as f64 / seconds).round() as u64;
@@ -122,7 +125,9 @@ impl State {
         self.member_rates = after.members.iter().filter_map(rate_of).collect();
         push(&mut self.rates, rate(before.writes, after.writes));
         push(&mut self.lags, snapshot.largest_lag());
-        (self.snapshot, self.read_at, self.failure) = (snapshot, now, None);
+        self.snapshot = snapshot;
+        self.read_at = now;
+        self.failure = None;
     }
 
     /// The age of the data, if it is old.

@@ -23,7 +23,8 @@ fn snapshot(members: Vec<Value>, alerts: Value, conflicts: Value) -> Snapshot {
     let writes: u64 = members.iter().filter_map(|member| member["written"].as_u64()).sum();
     let lag = json!({ "writes": writes, "members": members, "writers": [0, 1, 2], "not_ready": [] });
     let lag = serde_json::from_value(lag).unwrap();
-    let (alerts, conflicts) = (answer(alerts), serde_json::from_value(conflicts).unwrap());
+    let alerts = answer(alerts);
+    let conflicts = serde_json::from_value(conflicts).unwrap();
     let api = "here".to_owned();
     Snapshot { api, findings: Vec::new(), lag, quorum: true, alerts, conflicts, more_conflicts: false }.evaluated()
 }
@@ -110,7 +111,8 @@ fn a_burst_of_heartbeats_in_every_other_second_is_a_steady_rate() {
 #[test]
 fn old_data_is_never_shown_as_a_whole_fleet() {
     let start = Instant::now();
-    let (mut state, later) = (State::new(whole(), start), start + Duration::from_secs(7));
+    let mut state = State::new(whole(), start);
+    let later = start + Duration::from_secs(7);
     let old = "This data is 7 s old. The state of the fleet is unknown";
     assert!(!check(&state, later, (80, 24), &[old]).contains("whole"), "the node hangs");
     state.update(Err("refused".to_owned()), start);
@@ -123,7 +125,8 @@ fn old_data_is_never_shown_as_a_whole_fleet() {
 #[test]
 fn another_node_begins_new_charts_under_its_own_address() {
     let start = Instant::now();
-    let (mut state, now) = (State::new(whole(), start), start + Duration::from_secs(1));
+    let mut state = State::new(whole(), start);
+    let now = start + Duration::from_secs(1);
     state.update(Ok(Snapshot { api: "there".to_owned(), ..split("oak") }), now);
     check(&state, now, (80, 24), &["folkmoot top · ash · there live", "Writes per second ? peak 0"]);
 }

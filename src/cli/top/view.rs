@@ -44,8 +44,10 @@ impl View {
 
     pub fn draw(&mut self, frame: &mut Frame<'_>, state: &State, now: Instant) {
         let area = frame.area();
-        let (width, height) = (usize::from(area.width), usize::from(area.height));
-        let (is_roomy, age) = (height >= ROOMY_HEIGHT && width >= ROOMY_WIDTH, state.old_for(now));
+        let width = usize::from(area.width);
+        let height = usize::from(area.height);
+        let is_roomy = height >= ROOMY_HEIGHT && width >= ROOMY_WIDTH;
+        let age = state.old_for(now);
         let mut lines = vec![self.title(state, age.is_some(), width)];
         match age {
             Some(age) => lines.extend(self.finding(&old_data(state, age), true, width)),

@@ -99,7 +99,8 @@ impl ReplicaId {
 
     /// The inverse of [`Self::to_bytes`].
     pub fn from_bytes(bytes: &[u8; Self::LEN]) -> Self {
-        let (mut node, mut incarnation) = ([0; 32], [0; 16]);
+        let mut node = [0; 32];
+        let mut incarnation = [0; 16];
         node.copy_from_slice(&bytes[..32]);
         incarnation.copy_from_slice(&bytes[32..]);
         Self { node: NodeId(node), incarnation: Incarnation(incarnation) }

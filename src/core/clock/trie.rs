@@ -48,9 +48,11 @@ impl Node {
         if slot < LEAF_SLOTS {
             return self.seq(slot);
         }
-        let (mut node, mut rest) = (self, slot);
+        let mut node = self;
+        let mut rest = slot;
         for bits in CHILD_BITS {
-            (node, rest) = (node.child(rest >> bits).1, rest & ((1 << bits) - 1));
+            node = node.child(rest >> bits).1;
+            rest = rest & ((1 << bits) - 1);
         }
         node.seq(rest)
     }
@@ -69,7 +71,8 @@ impl Node {
         if change == 0 {
             return;
         }
-        let (mut node, mut rest) = (self, slot);
+        let mut node = self;
+        let mut rest = slot;
         for bits in CHILD_BITS {
             let child = grown(&mut node.children, rest >> bits);
             child.hash = child.hash.wrapping_add(change);
@@ -112,14 +115,16 @@ impl Node {
         let skipped = from.saturating_sub(position.first_slot);
         let len = |ours: usize, theirs: usize| if HIGHER { ours } else { ours.max(theirs) };
         for at in skipped..len(self.seqs.len(), other.seqs.len()) {
-            let (ours, theirs) = (self.seq(at), other.seq(at));
+            let ours = self.seq(at);
+            let theirs = other.seq(at);
             if ours > theirs || !HIGHER && ours < theirs {
                 return Some((position.first_slot + at, ours, theirs));
             }
         }
         let first = skipped >> CHILD_BITS.get(position.level)?;
         (first..len(self.children.len(), other.children.len())).find_map(|at| {
-            let (ours, theirs) = (self.child(at), other.child(at));
+            let ours = self.child(at);
+            let theirs = other.child(at);
             if ours.0 == theirs.0 { None } else { ours.1.find::<HIGHER>(theirs.1, position.of_child(at), from) }
         })
     }
@@ -144,7 +149,8 @@ impl Node {
         self.seqs.iter_mut().zip(&other.seqs).for_each(|(ours, theirs)| *ours = pick(*ours, *theirs));
         let none = Child::default();
         for (at, ours) in self.children.iter_mut().enumerate() {
-            let (before, theirs) = (ours.hash, other.children.get(at).unwrap_or(&none));
+            let before = ours.hash;
+            let theirs = other.children.get(at).unwrap_or(&none);
             if before != theirs.hash {
                 ours.combine::<MAX>(theirs, position.of_child(at));
                 change = change.wrapping_add(ours.hash.wrapping_sub(before));

@@ -175,9 +175,11 @@ mod tests {
         fn clocks_that_share_memory_behave_like_separate_arrays(
             steps in prop::collection::vec((0..8, 0..3_usize, 0..3_usize, 0..SLOTS.len(), 0..3_u64), 0..60),
         ) {
-            let (mut clocks, mut arrays) = (<[Clock; 3]>::default(), [[0_u64; SLOTS.len()]; 3]);
+            let mut clocks = <[Clock; 3]>::default();
+            let mut arrays = [[0_u64; SLOTS.len()]; 3];
             for (step, a, b, at, seq) in steps {
-                let (other, theirs) = (clocks[b].clone(), arrays[b]);
+                let other = clocks[b].clone();
+                let theirs = arrays[b];
                 match step {
                     0 => clocks[a].join(&other),
                     1 => clocks[a].meet(&other),
@@ -205,8 +207,10 @@ mod tests {
         fn join_and_meet_form_a_lattice_that_agrees_with_compare(
             a in prop::collection::vec(0u64..4, 0..6), b in prop::collection::vec(0u64..4, 0..6),
         ) {
-            let (a, b) = (clock(&a), clock(&b));
-            let (mut join, mut meet) = (a.clone(), a.clone());
+            let a = clock(&a);
+            let b = clock(&b);
+            let mut join = a.clone();
+            let mut meet = a.clone();
             join.join(&b);
             meet.meet(&b);
             prop_assert!(join.covers_all(&a) && join.covers_all(&b));

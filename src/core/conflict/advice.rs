@@ -125,7 +125,8 @@ fn likeness(a: &Json, b: &Json) -> f64 {
     match (a, b) {
         (a, b) if a == b => 1.0,
         (Json::Number(a), Json::Number(b)) => {
-            let (a, b) = (a.as_f64().unwrap_or_default(), b.as_f64().unwrap_or_default());
+            let a = a.as_f64().unwrap_or_default();
+            let b = b.as_f64().unwrap_or_default();
             (1.0 - (a - b).abs() / a.abs().max(b.abs()).max(f64::MIN_POSITIVE)).max(0.0)
         }
         (Json::String(a), Json::String(b)) => jaccard(&words(a), &words(b)),
@@ -155,7 +156,8 @@ fn leaves(value: &Json) -> BTreeSet<(String, String)> {
 
 /// The share of leaves that are not empty.
 fn completeness(value: &Json) -> f64 {
-    let (mut all, mut filled) = (0u32, 0u32);
+    let mut all = 0u32;
+    let mut filled = 0u32;
     walk(value, &mut String::new(), &mut |_, leaf| {
         let empty = match leaf {
             Json::Null => true,

@@ -136,7 +136,8 @@ impl<'e> Estimate<'e, '_, '_> {
             // This arm covers sums, conversions and any function that CEL adds later. Assume that the result is as
             // large as all operands together.
             _ => {
-                let (ns, held) = (all.ns.saturating_add(read.all.ns), all.held.saturating_add(read.all.bytes));
+                let ns = all.ns.saturating_add(read.all.ns);
+                let held = all.held.saturating_add(read.all.bytes);
                 Part { ns, size: read, held }
             }
         }
@@ -144,7 +145,8 @@ impl<'e> Estimate<'e, '_, '_> {
 
     /// The cost of a list literal or an object literal. The elements are copied into it.
     fn collection(&mut self, parts: &[&'e IdedExpr]) -> Part {
-        let (mut all, mut sizes) = (Part::default(), Vec::with_capacity(parts.len()));
+        let mut all = Part::default();
+        let mut sizes = Vec::with_capacity(parts.len());
         for part in parts {
             let part = self.part(part);
             all = all.after(part);

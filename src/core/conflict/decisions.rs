@@ -57,12 +57,14 @@ impl Recorded {
     pub fn read(fields: &Map<String, Json>, prepared: &Prepared) -> Option<Self> {
         let text = |key: &str| fields.get(key).and_then(Json::as_str);
         let number = |key: &str| fields.get(key).and_then(Json::as_u64);
-        let (document, field) = (text("document")?, text("field").filter(|field| !field.is_empty())?);
+        let document = text("document")?;
+        let field = text("field").filter(|field| !field.is_empty())?;
         let siblings = siblings(fields.get("siblings")?)?;
         if text("status") != Some("resolved") || siblings.len() < 2 {
             return None;
         }
-        let (none, custom_resolvers) = (Map::new(), CustomResolvers::default());
+        let none = Map::new();
+        let custom_resolvers = CustomResolvers::default();
         let mut case = Case {
             document,
             field,
@@ -134,7 +136,8 @@ fn fitting(case: &Case<'_>, prepared: &Prepared, value: &Json) -> Vec<Resolver> 
 fn siblings(json: &Json) -> Option<Vec<Sibling>> {
     let text = |json: &Json, key: &str| json.get(key).and_then(Json::as_str).map(str::to_owned);
     let sibling = |json: &Json| {
-        let (value, base) = (json.get("value")?.clone(), json.get("base").cloned());
+        let value = json.get("value")?.clone();
+        let base = json.get("base").cloned();
         Some(Sibling {
             value,
             dot: text(json, "dot")?,

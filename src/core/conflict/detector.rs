@@ -228,7 +228,8 @@ impl ConflictDetector {
                 resolver => matches!(resolver, Resolver::Expr | Resolver::Custom) && case.base().is_ok(),
             };
             let resolver = if !adds_up && are_equal(case.siblings) { Resolver::LastWriter } else { resolver };
-            let (resolved, escalate) = (resolve(case, resolver, described), choice.and_then(|choice| choice.escalate));
+            let resolved = resolve(case, resolver, described);
+            let escalate = choice.and_then(|choice| choice.escalate);
             let noted = || in_force.escalations?.escalation(&conflict_id(&[document, field], case.siblings));
             let is_timed_out = escalate.is_some_and(Escalate::is_timeout)
                 && resolved.verdict.value().is_none()

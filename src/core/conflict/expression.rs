@@ -219,7 +219,8 @@ impl fmt::Debug for Expression {
 const NESTED_MAX: usize = 32;
 
 fn too_deep(text: &str) -> Option<String> {
-    let (mut depth, mut deepest) = (0usize, 0);
+    let mut depth = 0usize;
+    let mut deepest = 0;
     for byte in text.bytes() {
         match byte {
             b'(' | b'[' | b'{' => depth += 1,
@@ -393,7 +394,8 @@ mod tests {
         }
         assert!(evaluate("size(doc.l) > 3 && size(doc.s) > 3", &list(1_500)).is_ok());
         // All evaluations for one document share one budget.
-        let (spent, expression) = (Spent::default(), Expression::parse(pairs).unwrap());
+        let spent = Spent::default();
+        let expression = Expression::parse(pairs).unwrap();
         let variables = Variables::new(&spent).with("doc", &doc);
         let asked = (0..100).take_while(|_| expression.evaluate(&variables).is_ok()).count();
         assert!((2..99).contains(&asked) && spent.steps() <= STEPS_MAX, "{asked}");

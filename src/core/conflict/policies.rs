@@ -123,7 +123,9 @@ impl Policies {
                 };
                 match fits {
                     Ok(true) => {
-                        let (version, escalate, resolver) = (&ready.version, rule.escalate, rule.resolver);
+                        let version = &ready.version;
+                        let escalate = rule.escalate;
+                        let resolver = rule.resolver;
                         let rule = &rule.name;
                         return (Some(Choice { policy, version, rule, resolver, prepared, escalate }), failed);
                     }
@@ -182,9 +184,12 @@ resolver = \"first_writer\"
 
     /// Returns the matching rule and the errors of conditions. The field belongs to `vms/1` and has two siblings.
     fn chosen(policies: &Policies, field: &str, doc: &Json) -> (Option<String>, Vec<String>) {
-        let (siblings, fields, custom_resolvers) =
-            (siblings(&[json!(1), json!(2)], None), doc.as_object().unwrap(), CustomResolvers::default());
-        let (document, holds, inputs) = ("vms/1", &|_: &Json| Ok(()), ResolverInputs::default());
+        let siblings = siblings(&[json!(1), json!(2)], None);
+        let fields = doc.as_object().unwrap();
+        let custom_resolvers = CustomResolvers::default();
+        let document = "vms/1";
+        let holds = &|_: &Json| Ok(());
+        let inputs = ResolverInputs::default();
         let case =
             Case { document, field, siblings: &siblings, fields, holds, custom_resolvers: &custom_resolvers, inputs };
         let (choice, failed) = policies.choose(&case, &[], 4);

@@ -225,7 +225,8 @@ mod tests {
             let replica = format!("worker-{n}/0a");
             Sibling { value, dot: format!("{replica}:1"), replica, at: 100_000 - n * 30_000, base: None, no_base: None }
         };
-        let (none, custom_resolvers) = (Map::new(), CustomResolvers::default());
+        let none = Map::new();
+        let custom_resolvers = CustomResolvers::default();
         let case = Case {
             document: "vms/1",
             field,

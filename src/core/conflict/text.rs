@@ -48,7 +48,8 @@ pub fn merged(base: &str, texts: &[&str]) -> Result<String, Unmerged> {
     let has_lines = texts.iter().chain([&base]).any(|text| text.lines().nth(1).is_some());
     let base = tokens(base, has_lines);
     let texts: Vec<Vec<&str>> = texts.iter().map(|text| tokens(text, has_lines)).collect();
-    let (mut work, mut all) = (WORK_MAX, Vec::new());
+    let mut work = WORK_MAX;
+    let mut all = Vec::new();
     for text in &texts {
         all.extend(edits(&base, text, &mut work)?);
     }
@@ -60,7 +61,8 @@ pub fn merged(base: &str, texts: &[&str]) -> Result<String, Unmerged> {
             false => Unmerged::SameWords(excerpt(&base, pair[1].start..pair[0].end)),
         });
     }
-    let (mut text, mut at) = (String::new(), 0);
+    let mut text = String::new();
+    let mut at = 0;
     for edit in all {
         text.extend(base[at..edit.start].iter().chain(edit.after).copied());
         at = edit.end;
@@ -201,7 +203,9 @@ mod tests {
                 };
                 lines.iter().map(line).collect()
             };
-            let (base, one, two) = (text(0), text(1), text(2));
+            let base = text(0);
+            let one = text(1);
+            let two = text(2);
             let result = merged(&base, &[&one, &two]);
             prop_assert_eq!(&result, &merged(&base, &[&two, &one]));
             for line in result.iter().flat_map(|text| text.lines()) {

@@ -55,7 +55,8 @@ pub fn indexes(list: &[Json]) -> Indexes<'_> {
 
 /// The source of each element of `new`. `is_same` says whether an old element has become a new one by a change inside.
 pub fn align<'a>(old: &'a [Json], new: &'a [Json], is_same: fn(&Json, &Json) -> bool) -> Vec<Source> {
-    let (before, after) = (indexes(old), indexes(new));
+    let before = indexes(old);
+    let after = indexes(new);
     let old_index = |it: &'a Json| identity(it).and_then(|it| after.get(&it)?.and(*before.get(&it)?));
     let mut input = InternedInput { before: Vec::new(), after: Vec::new(), interner: Interner::new(old.len()) };
     input.update_before(old.iter().map(|it| old_index(it).ok_or(it)));
@@ -77,11 +78,13 @@ pub fn align<'a>(old: &'a [Json], new: &'a [Json], is_same: fn(&Json, &Json) -> 
         let come = come.filter(|n| identity(&new[*n]).is_none() && !moves.contains_key(n));
         gone.zip(come).for_each(|(from, to)| sources[to] = Source::Replaces(from));
     };
-    let (mut sources, mut next) = (Vec::with_capacity(new.len()), 0);
+    let mut sources = Vec::with_capacity(new.len());
+    let mut next = 0;
     for hunk in diff.hunks() {
         sources.extend((next..hunk.before.start as usize).map(Source::Kept));
         next = hunk.before.end as usize;
-        let (mut from, mut to) = (hunk.before.start as usize, sources.len());
+        let mut from = hunk.before.start as usize;
+        let mut to = sources.len();
         for element in &new[hunk.after.start as usize..hunk.after.end as usize] {
             let is_source = |n: &usize| !moved.contains(n) && is_same(&old[*n], element);
             if let Some(source) = moves.get(&sources.len()) {
@@ -89,7 +92,8 @@ pub fn align<'a>(old: &'a [Json], new: &'a [Json], is_same: fn(&Json, &Json) -> 
             } else if let Some(kept) = (from..next).take(CANDIDATES_MAX).find(is_source) {
                 replace(from..kept, to..sources.len(), &mut sources);
                 sources.push(Source::Kept(kept));
-                (from, to) = (kept + 1, sources.len());
+                from = kept + 1;
+                to = sources.len();
             } else {
                 sources.push(Source::New);
             }

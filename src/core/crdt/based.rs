@@ -172,7 +172,8 @@ impl Versioning<'_> {
 
 /// For the planted bug `StableBase`: rewrites an entry so that its base is the last value that every member has.
 pub fn with_stable_base(bytes: &[u8], replaced: &Live<'_>, is_stable: bool) -> Option<Vec<u8>> {
-    let (own, old) = (own_version(bytes)?.0, Ancestry::of(replaced));
+    let own = own_version(bytes)?.0;
+    let old = Ancestry::of(replaced);
     let value = old.ancestors.first().filter(|_| !is_stable).unwrap_or(&old.own).value;
     let ancestors = vec![Version { chain: xxh3_64_with_seed(value, 0), depth: 1, value }];
     Some(Ancestry { own, origin: 0, merged: 0, dropped: 0, ancestors }.encode())
@@ -189,7 +190,8 @@ struct Version<'a> {
 
 impl<'a> Version<'a> {
     fn read(rest: &mut &'a [u8]) -> Option<Self> {
-        let (chain, depth) = (read_u64(rest)?, read_u64(rest)?);
+        let chain = read_u64(rest)?;
+        let depth = read_u64(rest)?;
         let len = u32::from_le_bytes(rest.split_off(..4)?.try_into().ok()?);
         let value = rest.split_off(..len as usize)?;
         (value.first() != Some(&BASED)).then_some(Self { chain, depth, value })
@@ -229,7 +231,9 @@ impl<'a> Ancestry<'a> {
 
     fn decode(bytes: &'a [u8]) -> Option<Self> {
         let (own, mut rest) = own_version(bytes)?;
-        let (origin, merged, dropped) = (read_u64(&mut rest)?, read_u64(&mut rest)?, read_u64(&mut rest)?);
+        let origin = read_u64(&mut rest)?;
+        let merged = read_u64(&mut rest)?;
+        let dropped = read_u64(&mut rest)?;
         let mut ancestors = Vec::new();
         while !rest.is_empty() && ancestors.len() < ANCESTORS_MAX {
             ancestors.push(Version::read(&mut rest)?);

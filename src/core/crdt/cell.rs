@@ -180,13 +180,15 @@ impl PlannedOp {
 
 /// Returns true if `packed` contains only complete entries, sorted by dot. Use it to check bytes from a disk.
 pub fn entries_are_whole(packed: &[u8]) -> bool {
-    let (mut rest, mut last) = (packed, None);
+    let mut rest = packed;
+    let mut last = None;
     while !rest.is_empty() {
         let Some((entry, tail)) = EntryRef::split_from(rest) else { return false };
         if last >= Some(entry.dot) {
             return false;
         }
-        (rest, last) = (tail, Some(entry.dot));
+        rest = tail;
+        last = Some(entry.dot);
     }
     true
 }

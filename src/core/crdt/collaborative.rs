@@ -259,7 +259,8 @@ impl<'a> Editing<'a> {
         seen: &[TypedCell<'_>],
         mut changes: Vec<CellChange>,
     ) -> Result<(), Refusal> {
-        let (kind, is_put) = (self.kind, self.cells.is_rewritten);
+        let kind = self.kind;
+        let is_put = self.cells.is_rewritten;
         let others = || seen.iter().filter(|cell| cell.kind != kind);
         let is_contained = self.has_older || others().any(|cell| !cell.hidden.is_empty());
         let removes_older = (is_put || !is_contained) && others().next().is_some();
@@ -399,7 +400,8 @@ pub(super) fn draft<C: Content>(
 }
 
 fn is_snapshot_due(cells: &Cells<'_>, change_len: usize) -> bool {
-    let (kept, since) = (bytes(&cells.snapshots), bytes(&cells.changes) + change_len);
+    let kept = bytes(&cells.snapshots);
+    let since = bytes(&cells.changes) + change_len;
     cells.snapshots.live.is_empty()
         || cells.snapshots.live.len() > SNAPSHOTS_MAX
         || cells.changes.live.len() >= CHANGES_MAX

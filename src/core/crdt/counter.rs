@@ -110,7 +110,8 @@ impl Counter {
         let kind = self.kind;
         plan.keep_only(seen, kind);
         let default = i128::from(plan.shown_default(is_missing(seen)).and_then(Json::as_i64).unwrap_or(0));
-        let (state, count) = (state_of(seen, kind, b""), default + count(seen, kind));
+        let state = state_of(seen, kind, b"");
+        let count = default + count(seen, kind);
         // A gcounter can continue from a negative number. That is not an overflow, so it does not reset the count.
         let overflow = if kind == FieldKind::GCounter && count < 0 { Overflow::Saturate } else { self.overflow };
         let step =
@@ -317,7 +318,8 @@ fn push_share(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, chan
         state.live.iter().any(|entry| entry.dot.slot() == plan.writer.me && Value::is_count(entry.value))
     };
     if !cell_of(seen, kind).is_some_and(has_own) {
-        let (key, start) = (removal_key(plan.name, plan.key), Share::empty(kind, plan.writer));
+        let key = removal_key(plan.name, plan.key);
+        let start = Share::empty(kind, plan.writer);
         let register = cell_of(seen, FieldKind::Contested).into_iter().flat_map(|register| &register.live);
         let assigned = register.filter_map(|entry| Assignment::decode(entry.value)).flat_map(|it| it.seen);
         if assigned.chain(read_copies(cell_at(plan.document, &key).packed)).any(|copy| copy.writer == start.writer) {
@@ -402,7 +404,8 @@ impl Origin {
 
     fn of(replica: ReplicaId, share: &[u8]) -> Option<Self> {
         let Ok(Value::Count { up, down }) = Value::decode(share) else { return None };
-        let (bits, flag) = (up.min(down), |bit: u32| up.min(down) >> bit & 1 == 1);
+        let bits = up.min(down);
+        let flag = |bit: u32| up.min(down) >> bit & 1 == 1;
         let origin = Self { replica, seq: bits & Dot::SEQ_MAX, has_inherited: flag(41), has_fallen: flag(40) };
         (origin.bits() == bits).then_some(origin)
     }
@@ -551,7 +554,8 @@ pub(super) fn attach<'a>(cell: &mut TypedCell<'a>, kind: FieldKind, copies: Cell
 
 /// True if no count depends on this cell with copies. It can be removed once no concurrent increment can arrive.
 pub fn is_needless(document: &dyn Lookup, cell: CellRef<'_>, replica_table: &ReplicaTable) -> bool {
-    let ((entries, assignments), removed) = (beside(document, cell, replica_table), read_copies(cell.packed));
+    let (entries, assignments) = beside(document, cell, replica_table);
+    let removed = read_copies(cell.packed);
     let shares = Vec::from_iter(entries.iter().map(|(kind, entry)| Share::of(*kind, entry)));
     are_needless(&removed, &shares, &assignments)
         && !entries.iter().any(|(kind, entry)| Fold::of(entry).is_some_and(|fold| fold.is_cancelled(*kind, &removed)))
@@ -705,7 +709,8 @@ impl Share {
 
     /// A copy that `writer` stores. The entries of its own transaction have no final seq yet.
     fn copy(kind: FieldKind, entry: &Live<'_>, writer: &Writer<'_>) -> Self {
-        let (share, version_max) = (Self::of(kind, entry), 2 * writer.versioning.next_seq);
+        let share = Self::of(kind, entry);
+        let version_max = 2 * writer.versioning.next_seq;
         if entry.replica == writer.id() && Value::is_count(entry.value) {
             Self { version: share.version.min(version_max), ..share }
         } else {

@@ -50,12 +50,14 @@ pub fn differences<'t>(old: &str, new: &'t str) -> Vec<Difference<'t>> {
             }
         }
     }
-    let (mut counted, mut at) = (0, 0);
+    let mut counted = 0;
+    let mut at = 0;
     let place = |stretch: Stretch| {
         at += old[counted..stretch.old.start].chars().count();
         let delete = old[stretch.old.clone()].chars().count();
         let difference = Difference { at, delete, insert: &new[stretch.new] };
-        (counted, at) = (stretch.old.end, at + delete);
+        counted = stretch.old.end;
+        at = at + delete;
         difference
     };
     found.into_iter().map(place).collect()
@@ -67,7 +69,8 @@ fn middle(old: &str, new: &str) -> Option<Stretch> {
         pairs.take_while(|(a, b)| a == b).map(|(a, _)| a.len_utf8()).sum()
     };
     let start = alike(&mut old.chars().zip(new.chars()));
-    let (old_rest, new_rest) = (&old[start..], &new[start..]);
+    let old_rest = &old[start..];
+    let new_rest = &new[start..];
     let end = alike(&mut old_rest.chars().rev().zip(new_rest.chars().rev()));
     let middle = Stretch { old: start..old.len() - end, new: start..new.len() - end };
     (middle.old.len() + middle.new.len() > 0).then_some(middle)
@@ -123,7 +126,8 @@ pub fn stretches(input: &InternedInput<&str>) -> Vec<Stretch> {
         });
         std::iter::once(0).chain(ends).collect::<Vec<usize>>()
     };
-    let (old, new) = (starts(&input.before), starts(&input.after));
+    let old = starts(&input.before);
+    let new = starts(&input.after);
     let bytes = |starts: &[usize], run: Range<u32>| starts[run.start as usize]..starts[run.end as usize];
     let diff = Diff::compute(Algorithm::Myers, input);
     diff.hunks().map(|hunk| Stretch { old: bytes(&old, hunk.before), new: bytes(&new, hunk.after) }).collect()
@@ -159,7 +163,8 @@ mod tests {
 
     #[test]
     fn a_completely_different_text_is_replaced_in_one_edit() {
-        let (old, new) = (format!("head {} tail", words(1, 15_000)), format!("head {} tail", words(2, 15_000)));
+        let old = format!("head {} tail", words(1, 15_000));
+        let new = format!("head {} tail", words(2, 15_000));
         let edits = differences(&old, &new);
         assert_eq!(edits.len(), 1);
         assert!(edits[0].at >= 5);

@@ -48,7 +48,9 @@ pub fn write(
     let wins = |old: &Json| kind.fits(old) && End::of(kind).beats(&Value::from_json(old), &Value::from_json(new));
     match shown.filter(wins) {
         Some(old) if is_put => {
-            let (state, best, start) = (state_of(seen, kind, b""), Value::encode_json(&old), plan.out.len());
+            let state = state_of(seen, kind, b"");
+            let best = Value::encode_json(&old);
+            let start = plan.out.len();
             let kept = Vec::from_iter(state.live.iter().filter(|it| it.value == best).map(|it| it.dot));
             // A value of another type cannot stay beside it, because the two would conflict.
             register::write(plan, seen, kind, if kept.is_empty() { &old } else { new })?;

@@ -224,7 +224,9 @@ impl Editor<'_> {
     fn change_list(&mut self, list: &ObjId, old: &[Json], new: &[Json]) -> Done {
         let mut unused = Vec::from_iter(list::elements(self.document, list).into_iter().map(Some));
         // Insertions and deletions come last, because they shift the indexes.
-        let (mut gap, mut insertions, mut deletions) = (0, Vec::new(), Vec::new());
+        let mut gap = 0;
+        let mut insertions = Vec::new();
+        let mut deletions = Vec::new();
         for (source, new) in align(old, new, is_same_element).into_iter().zip(new) {
             let (Source::Kept(from) | Source::Moved(from) | Source::Replaces(from)) = source else {
                 insertions.push((gap, new, None));

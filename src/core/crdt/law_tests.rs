@@ -120,7 +120,8 @@ impl Node {
     fn join_cells(&mut self, other: &Node, subs: BTreeSet<Sub>) {
         let none = Entries::new();
         for sub in subs {
-            let (ours, theirs) = (self.cells.get(&sub).unwrap_or(&none), other.cells.get(&sub).unwrap_or(&none));
+            let ours = self.cells.get(&sub).unwrap_or(&none);
+            let theirs = other.cells.get(&sub).unwrap_or(&none);
             let kept = ours.iter().filter(|(dot, _)| theirs.contains_key(dot) || !other.clock.covers(**dot));
             let added = theirs.iter().filter(|(dot, _)| !self.clock.covers(**dot));
             let joined: Entries = kept.chain(added).map(|(dot, entry)| (*dot, entry.clone())).collect();
@@ -169,7 +170,8 @@ fn steps() -> impl Strategy<Value = Vec<Act>> {
 
 /// Runs a history. After every step, it compares the changed node with the ops that its clock covers.
 fn run(kind: &Kind, steps: &[Act]) -> Result<(Vec<Op>, Vec<Node>), TestCaseError> {
-    let (mut ops, mut nodes) = (Vec::<Op>::new(), vec![Node::default(); REPLICAS as usize]);
+    let mut ops = Vec::<Op>::new();
+    let mut nodes = vec![Node::default(); REPLICAS as usize];
     for (tick, step) in steps.iter().enumerate() {
         let changed = match step {
             Act::Write { at, wish } => {
@@ -205,7 +207,9 @@ fn run(kind: &Kind, steps: &[Act]) -> Result<(Vec<Op>, Vec<Node>), TestCaseError
 
 fn check(kind: &Kind, steps: &[Act], seed: u64) -> TestCaseResult {
     let (ops, nodes) = run(kind, steps)?;
-    let [a, b, c] = [&nodes[0], &nodes[1], &nodes[2]];
+    let a = &nodes[0];
+    let b = &nodes[1];
+    let c = &nodes[2];
     prop_assert_eq!(joined(a, b), joined(b, a), "commutative");
     prop_assert_eq!(joined(&joined(a, b), c), joined(a, &joined(b, c)), "associative");
     prop_assert_eq!(joined(a, a), a.tidy(), "idempotent");
@@ -507,12 +511,14 @@ fn a_node_that_drops_losers_at_apply_breaks_the_laws() {
         cell.retain(|dot, _| Some(*dot) == newest);
     };
     // The newest write supersedes nothing. The third write supersedes only the newest, so the old value must reappear.
-    let (old, newest) = (write(0, 1, vec![], 1), write(1, 9, vec![], 2));
+    let old = write(0, 1, vec![], 1);
+    let newest = write(1, 9, vec![], 2);
     let third =
         Op { change: Change { value: None, ..write(2, 0, vec![newest.dot], 0).change }, ..write(2, 0, vec![], 0) };
     let orders = [[&old, &newest, &third], [&newest, &third, &old]];
     let ends = orders.map(|order| {
-        let (mut right, mut wrong) = (Node::default(), Node::default());
+        let mut right = Node::default();
+        let mut wrong = Node::default();
         for op in order {
             right.deliver(op);
             deliver_eagerly(&mut wrong, op);

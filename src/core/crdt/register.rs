@@ -70,7 +70,8 @@ pub fn write_with_base(
     value: &Json,
     creates: bool,
 ) -> Result<(), Refusal> {
-    let (kind, value) = (FieldKind::Contested, Value::encode_json(value));
+    let kind = FieldKind::Contested;
+    let value = Value::encode_json(value);
     let siblings = values(seen, kind);
     let converted = match plan.shown_default(is_missing(seen) && !creates) {
         Some(default) => Some(Value::encode_json(default)),
@@ -206,12 +207,15 @@ mod tests {
 
     #[test]
     fn entries_are_ordered_by_time_then_replica_then_seq() {
-        let (old, new) = (entry(2, 9, 5, b"old"), entry(1, 1, 6, b"new"));
+        let old = entry(2, 9, 5, b"old");
+        let new = entry(1, 1, 6, b"new");
         assert_eq!(latest(&[old, new]), Some(&new));
         assert_eq!(earliest(&[old, new]), Some(&old));
-        let (a, b) = (entry(1, 9, 5, b"a"), entry(2, 1, 5, b"b"));
+        let a = entry(1, 9, 5, b"a");
+        let b = entry(2, 1, 5, b"b");
         assert_eq!(latest(&[b, a]), Some(&b));
-        let (first, second) = (entry(1, 1, 5, b"1"), entry(1, 2, 5, b"2"));
+        let first = entry(1, 1, 5, b"1");
+        let second = entry(1, 2, 5, b"2");
         assert_eq!(latest(&[second, first]), Some(&second));
     }
 

@@ -89,7 +89,8 @@ impl Set<'_> {
 
     /// The removal of a missing element writes nothing.
     pub fn remove(&self, plan: &mut Plan<'_>, value: &Json) -> Result<(), Refusal> {
-        let (Self { kind, live, register }, element) = (self, element(value)?);
+        let Self { kind, live, register } = self;
+        let element = element(value)?;
         if *kind == FieldKind::GSet {
             return Err(Refusal::GrowOnly);
         }
@@ -97,7 +98,8 @@ impl Set<'_> {
         if !live.iter().any(is_added) && !self.is_listed(plan, value) {
             return Ok(());
         }
-        let (before, lists) = (plan.out.len(), older_lists(plan, register.as_ref()));
+        let before = plan.out.len();
+        let lists = older_lists(plan, register.as_ref());
         drop_element(plan, *kind, &element, &lists, live.contains(&FieldKind::GSet), false);
         if plan.out.len() > before {
             start(plan, *kind, live.is_empty());

@@ -439,7 +439,8 @@ mod tests {
 
     #[test]
     fn equal_values_have_equal_bytes() {
-        let (a, b) = (json!({"b": [1, -0.0], "a": null}), json!({"a": null, "b": [1, 0.0]}));
+        let a = json!({"b": [1, -0.0], "a": null});
+        let b = json!({"a": null, "b": [1, 0.0]});
         assert_eq!(Value::encode_json(&a), Value::encode_json(&b));
         assert_eq!(Value::encode_json(&json!(-0.0)), Value::encode_json(&json!(0.0)));
         assert_eq!(Value::Int(0).encode().len(), 1);

@@ -115,7 +115,8 @@ impl PeerSlots {
 
     /// Fails if the peer has announced another replica for this slot.
     pub fn insert(&mut self, theirs: Slot, ours: Slot) -> Result<(), DecodeError> {
-        let (page, at) = (theirs.index() / Self::PAGE_SLOTS, theirs.index() % Self::PAGE_SLOTS);
+        let page = theirs.index() / Self::PAGE_SLOTS;
+        let at = theirs.index() % Self::PAGE_SLOTS;
         self.pages.resize_with(self.pages.len().max(page + 1), Vec::new);
         let page = &mut self.pages[page];
         page.resize(page.len().max(at + 1), None);
@@ -288,7 +289,8 @@ impl<'a, N: Naming> Iterator for OpReader<'a, N> {
         self.left -= 1;
         let op = self.read();
         if op.is_err() {
-            (self.left, self.reader) = (0, Reader::new(&[]));
+            self.left = 0;
+            self.reader = Reader::new(&[]);
         }
         Some(op)
     }

@@ -29,7 +29,8 @@ pub fn load(document: &Document, replica_table: &ReplicaTable) {
 
 /// Returns the fields with collaborative types. Skips all other cells, because a set may have a million cells.
 fn fields<'a>(document: &'a Document, replica_table: &ReplicaTable) -> Vec<(FieldKind, Cells<'a>)> {
-    let (mut found, mut bound) = (Vec::new(), vec![0]);
+    let mut found = Vec::new();
+    let mut bound = vec![0];
     loop {
         let next = document.cells_from(&bound).next();
         let Some(key) = next.and_then(|cell| CellKey::decode(cell.key)) else { return found };

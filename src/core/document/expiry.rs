@@ -91,7 +91,8 @@ fn encode<'a>(digests: impl Iterator<Item = (&'a str, u64)>) -> Vec<u8> {
 /// `None` if the value is not a mark. Such a value hides nothing.
 fn decode(value: &[u8]) -> Option<Vec<(String, u64)>> {
     let Ok(Value::Bytes(bytes)) = Value::decode(value) else { return None };
-    let (mut reader, mut digests) = (Reader::new(&bytes), Vec::new());
+    let mut reader = Reader::new(&bytes);
+    let mut digests = Vec::new();
     while !reader.is_empty() {
         digests.push((reader.str().ok()?.to_owned(), reader.u64().ok()?));
     }

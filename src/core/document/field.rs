@@ -149,7 +149,9 @@ impl<'p> FieldPlan<'p> {
             (None, _) => self.inferred(used, value),
         };
         self.check_value(&field, value)?;
-        let (kind, is_put, plan) = (field.kind, intent == Intent::Put, &mut self.plan);
+        let kind = field.kind;
+        let is_put = intent == Intent::Put;
+        let plan = &mut self.plan;
         let shown = || reading::read(seen, &used?);
         let planned = match kind {
             FieldKind::GCounter | FieldKind::PnCounter => counter_of(&field).assign(plan, seen, shown(), value),
@@ -211,7 +213,8 @@ impl<'p> FieldPlan<'p> {
     }
 
     pub fn increment(&mut self, seen: &[TypedCell<'_>], by: i64) -> Result<(), PlanError> {
-        let (used, register) = (in_use(seen, self.declared.as_ref()), cell_of(seen, FieldKind::Contested));
+        let used = in_use(seen, self.declared.as_ref());
+        let register = cell_of(seen, FieldKind::Contested);
         let keeps = |kind: &FieldKind| kind.is_counter() || !continues_from(FieldKind::PnCounter, *kind, register);
         let inferred = || self.field_of(used.map(|used| used.kind).filter(keeps).unwrap_or(FieldKind::PnCounter));
         let field = self.declared.unwrap_or_else(inferred);
@@ -292,7 +295,8 @@ impl<'p> FieldPlan<'p> {
         if kinds_of(self.document, self.plan.name).is_empty() {
             return Ok(());
         }
-        let (before, mut is_there) = (self.plan.out.len(), false);
+        let before = self.plan.out.len();
+        let mut is_there = false;
         self.edit_key(key, "unset key", |key, seen| {
             is_there = !seen.is_empty();
             key.unset(seen)

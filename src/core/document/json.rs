@@ -40,7 +40,9 @@ fn checked(text: &[u8]) -> Result<&[u8], JsonError> {
 }
 
 fn placed(error: serde_json::Error) -> JsonError {
-    let (line, column, cause) = (error.line(), error.column(), error.to_string());
+    let line = error.line();
+    let column = error.column();
+    let cause = error.to_string();
     let cause = cause.strip_suffix(&place(line, column)).unwrap_or(&cause).to_owned();
     JsonError { line, column, cause, is_inexact: false }
 }

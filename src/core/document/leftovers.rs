@@ -40,7 +40,8 @@ pub fn creations(document: &Document) -> Creations {
 /// again. Each comes as a cell of its own. Expiry marks and records of removed increments are left out, because they
 /// are freed by other rules.
 pub fn of(document: &Document) -> impl Iterator<Item = CellRef<'_>> {
-    let (is_deleted, creations) = (is_deleted(document), creations(document));
+    let is_deleted = is_deleted(document);
+    let creations = creations(document);
     let has_lost_decisions = decided::are_lost(document);
     let is_all_lost = move |cell| is_deleted || has_lost_decisions && is_decided(cell);
     let cells = document.live_cells().filter(move |cell| match is_deleted {
@@ -66,7 +67,8 @@ pub fn are_in(document: &Document, cell: CellRef<'_>) -> bool {
 
 /// The document without the edits and decisions of earlier documents with the same name.
 pub fn without(document: &Document) -> Cow<'_, Document> {
-    let (mut own, creations) = (Cow::Borrowed(document), creations(document));
+    let mut own = Cow::Borrowed(document);
+    let creations = creations(document);
     let has_lost_decisions = LazyCell::new(|| decided::are_lost(document));
     let is_lost = |cell: CellRef<'_>, entry: &EntryRef<'_>| match is_decided(cell) {
         true => *has_lost_decisions,
@@ -140,7 +142,8 @@ impl LostEdits {
         let Some(newest) = entries.iter().map(|(_, entry)| entry).max_by_key(|entry| entry.dot) else { return };
         let (partial, whole): (Vec<_>, Vec<_>) =
             entries.iter().copied().partition(|(key, entry)| is_partial(key, entry));
-        let (mut written, mut packed) = (Document::default(), Vec::new());
+        let mut written = Document::default();
+        let mut packed = Vec::new();
         EntryRef { value: Some(&Value::Null.encode()), ..*newest }.encode_into(&mut packed);
         written.put(EXISTENCE_KEY, &packed);
         for cell in whole.chunk_by(|(a, _), (b, _)| a == b) {
@@ -152,7 +155,8 @@ impl LostEdits {
             DocumentView::of(&written, schema, replica_table).unwrap_or_default();
         fields.retain(|name, _| !defaulted.contains(name));
         for (cell, _) in partial {
-            let (field, key) = (schema.current_name(cell.field), map_key(&cell));
+            let field = schema.current_name(cell.field);
+            let key = map_key(&cell);
             let path = path::join(field, key).into_owned();
             if path::get(&fields, &path).is_none() {
                 fields.entry(field).or_insert_with(|| Map::new().into());

@@ -84,7 +84,8 @@ fn is_exact(number: &[u8]) -> bool {
     // Print the double with as many digits as the input has. The digits must match the input.
     let kept = format!("{:.*e}", digits.len().clamp(1, DIGITS_MAX) - 1, double.abs());
     // At a power of two, the shortest form can end in another digit than the rounded one.
-    let (given, shortest) = (Some((digits, exponent)), || format!("{double:e}"));
+    let given = Some((digits, exponent));
+    let shortest = || format!("{double:e}");
     double.is_finite() && (significant(&kept) == given || significant(&shortest()) == given)
 }
 

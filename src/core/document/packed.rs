@@ -295,7 +295,8 @@ mod tests {
         document.put(b"\x01a\x01", &packed(1, 3));
         document.put(b"\x01b\x01", &packed(2, 3));
         for entries in [packed(3, 3), Vec::new()] {
-            let (snapshot, before) = (document.clone(), document.pages()[0].bytes().to_vec());
+            let snapshot = document.clone();
+            let before = document.pages()[0].bytes().to_vec();
             assert!(snapshot.is_same(&document));
             document.put(b"\x01b\x01", &entries);
             assert!(!snapshot.is_same(&document));
@@ -319,7 +320,9 @@ mod tests {
         fn a_document_is_an_ordered_map_of_cells(
             edits in prop::collection::vec((0u8..40, 0usize..900, any::<bool>()), 1..200),
         ) {
-            let (mut document, mut model, mut rows) = (Document::default(), BTreeMap::new(), BTreeMap::new());
+            let mut document = Document::default();
+            let mut model = BTreeMap::new();
+            let mut rows = BTreeMap::new();
             for (seq, (name, len, remove)) in edits.into_iter().enumerate() {
                 let key = CellKey { field: &format!("f{name}"), tag: 1, sub: b"" }.encode();
                 let entries = if remove { Vec::new() } else { packed(seq as u64 + 1, len) };

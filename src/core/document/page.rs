@@ -71,7 +71,8 @@ impl Page {
     /// Validates bytes that were read from disk, and builds a page from them.
     pub fn from_bytes(id: u32, bytes: &[u8]) -> Result<Self, MalformedPage> {
         let page = Self::copied_from(id, bytes);
-        let (mut end, mut last): (usize, &[u8]) = (0, &[]);
+        let mut end: usize = 0;
+        let mut last: &[u8] = &[];
         for cell in page.cells() {
             let rising = cell.key > last;
             if !rising || CellKey::decode(cell.key).is_none() || !entries_are_whole(cell.packed) {
@@ -201,7 +202,8 @@ impl Page {
 
     /// Moves the upper half into a new page.
     pub(super) fn split(&mut self, id: u32) -> Page {
-        let (mut at, middle) = (0, self.bytes().len() / 2);
+        let mut at = 0;
+        let middle = self.bytes().len() / 2;
         for cell in self.cells() {
             let end = at + packed_len(&cell);
             if at > 0 && end > middle {
@@ -227,7 +229,8 @@ pub(super) fn is_before(mut key: &[u8], mut bound: &[u8]) -> bool {
         if a != b {
             return u64::from_be_bytes(*a) < u64::from_be_bytes(*b);
         }
-        (key, bound) = (key_rest, bound_rest);
+        key = key_rest;
+        bound = bound_rest;
     }
     key.iter().lt(bound)
 }

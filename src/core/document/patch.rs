@@ -170,7 +170,8 @@ mod tests {
         for numbers in
             [json!([0, 7, -3]), json!([1_234_567_890_123_456_i64, i64::MIN]), json!([u64::MAX, 0.1234567890123456])]
         {
-            let (exact, about) = (numbers.to_string().len(), text_bytes(&numbers));
+            let exact = numbers.to_string().len();
+            let about = text_bytes(&numbers);
             assert!((exact..=exact + 8).contains(&about), "{numbers}: {about}");
         }
     }

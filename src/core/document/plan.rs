@@ -94,9 +94,11 @@ impl<'a> Planner<'a> {
     }
 
     fn plan(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
-        let (mut write, mut is_diff) = (write, false);
+        let mut write = write;
+        let mut is_diff = false;
         while let Write::Diff(inner) = write {
-            (write, is_diff) = (inner, true);
+            write = inner;
+            is_diff = true;
         }
         if !exists(document) {
             return self.create(document, write, out);
@@ -252,12 +254,14 @@ impl DocumentPlan<'_> {
     /// Writes `fields`, and removes all other fields of the document.
     fn make(&mut self, document: &Document, fields: &Map<String, Json>) -> Result<(), PlanError> {
         // Unchanged fields do not count towards the limit. So a document that was read can always be written back.
-        let (mut written, intent) = (0, self.intent);
+        let mut written = 0;
+        let intent = self.intent;
         let mut present = BTreeMap::new();
         for_each_field(document, self.occasion.writer.replica_table, |name, seen| drop(present.insert(name, seen)));
         for (name, value) in fields {
             check_field_name(name)?;
-            let (seen, before) = (present.remove(name.as_str()).unwrap_or_default(), self.out.len());
+            let seen = present.remove(name.as_str()).unwrap_or_default();
+            let before = self.out.len();
             let mut field = self.field(document, name);
             // A client may send back the decided value that it read, or leave it out.
             if intent != Intent::Update || !field.is_decided(&seen) || field.shown(&seen).as_ref() != Some(value) {
@@ -304,7 +308,8 @@ impl DocumentPlan<'_> {
         if apart {
             return edits.iter().try_for_each(|edit| self.edit(document, edit));
         }
-        let (start, mut draft) = (self.out.len(), Draft::new(self.occasion.writer.me, document));
+        let start = self.out.len();
+        let mut draft = Draft::new(self.occasion.writer.me, document);
         self.edit_in_turn(&mut draft, edits)?;
         draft.merge(start, self.out);
         Ok(())
@@ -331,7 +336,8 @@ impl DocumentPlan<'_> {
     }
 
     fn converted(&mut self, document: &Document, edit: &Edit) -> Result<Option<Json>, PlanError> {
-        let (name, Occasion { schema, writer, .. }) = (edit.field(), self.occasion);
+        let name = edit.field();
+        let Occasion { schema, writer, .. } = self.occasion;
         // A text starts from its older value by itself.
         let Some(declared) = schema.field(name).filter(|it| is_partial(edit) && it.kind != FieldKind::Text) else {
             return Ok(None);
@@ -381,7 +387,8 @@ impl DocumentPlan<'_> {
     /// costs no more than a single edit. Returns how many edits the caller can skip.
     fn edit_together(&mut self, document: &Document, name: &str, edits: &[&Edit]) -> Result<usize, PlanError> {
         let is_run = |of: fn(&Edit) -> bool| edits.len() > 1 && edits[..2].iter().all(|edit| of(edit));
-        let (steps, sets) = (is_run(|edit| as_step(edit).is_some()), is_run(is_set));
+        let steps = is_run(|edit| as_step(edit).is_some());
+        let sets = is_run(is_set);
         if !steps && !sets {
             return Ok(0);
         }

@@ -29,7 +29,8 @@ pub fn collect<'a>(
     replica_table: &ReplicaTable,
     seen: &mut Vec<TypedCell<'a>>,
 ) {
-    let (mut removed, mut tied) = (Vec::new(), Kinds::new());
+    let mut removed = Vec::new();
+    let mut tied = Kinds::new();
     for cell in cells {
         match see(cell, replica_table) {
             Some(cell) if cell.kind == FieldKind::Existence => {}
@@ -112,7 +113,8 @@ pub fn read(seen: &[TypedCell<'_>], field: &Field) -> Option<Json> {
 /// values of several types, of a contested register, the assignments of a counter, or the versions of a JSON value
 /// whose merge has lost a change. They may all be equal.
 pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
-    let (kinds, register) = (live_kinds(seen), cell_of(seen, FieldKind::Contested));
+    let kinds = live_kinds(seen);
+    let register = cell_of(seen, FieldKind::Contested);
     let has_set = kinds.iter().any(|kind| kind.is_set());
     let has_sibling = || register.is_some_and(|register| register.live.iter().any(|it| !set::builds_on(it)));
     let mut siblings: Vec<_> = if kinds.len() > 1 && (continued(&kinds, register).is_none() || has_set && has_sibling())

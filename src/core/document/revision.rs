@@ -88,7 +88,8 @@ impl Revision {
     /// Applies `patch` to the document `shown`. If that is `None`, the revision creates the document. With `is_diff`,
     /// a named value is written only if it differs, has siblings, or has a time to live.
     pub fn new(patch: Patch, shown: Option<DocumentView>, schema: &Schema, is_diff: bool) -> Result<Self, PatchError> {
-        let (creates, is_restore) = (shown.is_none(), matches!(patch, Patch::Restore(_)));
+        let creates = shown.is_none();
+        let is_restore = matches!(patch, Patch::Restore(_));
         let mut shown = shown.unwrap_or_default();
         let mut old = std::mem::take(&mut shown.fields);
         if creates && matches!(patch, Patch::Merge(_) | Patch::Json(_)) {

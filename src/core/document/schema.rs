@@ -464,7 +464,8 @@ impl TryFrom<Declaration> for Declared {
             has_history: declared.history != Some(false),
             keeps_base: (contested || is_map) && (needs_base || declared.keeps_base == Some(true)),
         };
-        let (default, renamed_from) = (declared.default, declared.renamed_from);
+        let default = declared.default;
+        let renamed_from = declared.renamed_from;
         if kind == FieldKind::Quorum && (default.is_some() || !renamed_from.is_empty()) {
             return Err("a field of type quorum cannot have `default` or `renamed_from`, because the voters use no \
                         schema: add a new field, and write it with `folkmoot patch --durability quorum`"

@@ -290,9 +290,11 @@ fn the_siblings_of_a_counter_include_the_later_increments() {
 /// generation.
 #[test]
 fn the_entries_of_version_0_2_can_be_read_and_edited() {
-    let (empty, me) = (Cells::default(), replica_id(0));
+    let empty = Cells::default();
+    let me = replica_id(0);
     let snapshot = |draft: Draft| draft.place(&empty, me).unwrap().remove(0).1.value.unwrap();
-    let (list, a) = (Value::encode_json(&json!(["a", "b"])), Value::encode_json(&json!("a")));
+    let list = Value::encode_json(&json!(["a", "b"]));
+    let a = Value::encode_json(&json!("a"));
     let entries = [
         ("restarts", FieldKind::Contested, vec![], Value::Int(5).encode()),
         ("restarts", FieldKind::PnCounter, vec![], Value::Count { up: 1, down: 4 }.encode()),
@@ -476,7 +478,8 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
     world.write(0, Write::Upsert((0..3_000).map(|n| add("s", json!(n))).collect())).unwrap();
     let key = CellKey { field: "s", tag: FieldKind::Contested.tag(), sub: b"" }.encode();
     // A concurrent writer used the field as a register. The cell of the register comes after all elements.
-    let (mut packed, value) = (Vec::new(), Value::Null.encode());
+    let mut packed = Vec::new();
+    let value = Value::Null.encode();
     EntryRef { dot: Dot::new(Slot(0), 9_000), at: HybridTime(1), value: Some(&value) }.encode_into(&mut packed);
     world.replicas[0].document.put(&key, &packed);
     let mut ops = Vec::new();

@@ -74,7 +74,9 @@ impl DocumentView {
         }
         let gathered = schema.gather(document);
         let document = &*leftovers::without(&gathered);
-        let (mut view, mut fields, mut seen) = (Self::default(), Vec::with_capacity(FIELDS_EXPECTED), Vec::new());
+        let mut view = Self::default();
+        let mut fields = Vec::with_capacity(FIELDS_EXPECTED);
+        let mut seen = Vec::new();
         let mut cells = document.live_cells().peekable();
         while let Some(cell) = cells.next() {
             let name = CellKey::decode(cell.key).map(|key| key.field);
@@ -191,7 +193,8 @@ impl DocumentView {
             });
             self.overruled.insert(name.to_owned(), lost.collect());
         }
-        let (base, no_base) = (base.clone().and_then(Result::ok), base.and_then(Result::err));
+        let no_base = base.clone().and_then(Result::err);
+        let base = base.and_then(Result::ok);
         let describe =
             |(entry, value)| Sibling { base: base.clone(), no_base, ..sibling(&entry, value, replica_table) };
         self.siblings.insert(name.to_owned(), values.into_iter().map(describe).collect());
@@ -309,7 +312,8 @@ pub(super) fn for_each_field<'a>(
         };
         let is_of_field = |next: &CellRef<'_>| next.key.starts_with(&cell.key[..=name.len()]);
         // Most fields have one cell, and a `TypedCell` is large.
-        let (of_field, mut seen) = (std::iter::from_fn(|| cells.next_if(is_of_field)), Vec::with_capacity(1));
+        let of_field = std::iter::from_fn(|| cells.next_if(is_of_field));
+        let mut seen = Vec::with_capacity(1);
         reading::collect(std::iter::once(cell).chain(of_field), replica_table, &mut seen);
         each(name, seen);
     }

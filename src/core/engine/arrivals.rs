@@ -66,7 +66,8 @@ impl Arrivals {
             Some(last) if last.seq >= seq => {}
             // The later time counts, so that no op seems older than it is.
             Some(last) if last.live == live && now.mono_us < last.first_us + STEP_US => {
-                (last.seq, last.at_us) = (seq, now.mono_us);
+                last.seq = seq;
+                last.at_us = now.mono_us;
             }
             _ => {
                 arrivals.push(Arrival { seq, at_us: now.mono_us, first_us: now.mono_us, live });
@@ -153,7 +154,9 @@ impl Arrivals {
 fn thin(arrivals: &mut Vec<Arrival>, now_us: u64) {
     let mut n = 1;
     while n + 1 < arrivals.len() {
-        let (before, joined, next) = (arrivals[n - 1], arrivals[n], arrivals[n + 1]);
+        let before = arrivals[n - 1];
+        let joined = arrivals[n];
+        let next = arrivals[n + 1];
         // `joined` may contain arrivals that were merged earlier. All of them came after `before`.
         if joined.live == next.live && next.at_us - before.at_us < (now_us - next.at_us) / PART {
             arrivals[n + 1].first_us = joined.first_us;
@@ -216,7 +219,8 @@ mod tests {
         assert!(arrivals.by_replica[&Slot(1)].len() < 200, "{}", arrivals.by_replica[&Slot(1)].len());
         let end = now(8_760 * HOUR_MS);
         for (seq, at_ms) in (1..).zip(&times) {
-            let (age_ms, real_ms) = (arrivals.op_age_ms(dot(seq), HybridTime::default(), end), end.mono_ms() - at_ms);
+            let age_ms = arrivals.op_age_ms(dot(seq), HybridTime::default(), end);
+            let real_ms = end.mono_ms() - at_ms;
             assert!(age_ms <= real_ms && age_ms >= real_ms - real_ms / 4, "{seq}: {age_ms} of {real_ms}");
             let right_stamp = HybridTime::from_ms(now(*at_ms).wall_ms);
             assert_eq!(arrivals.op_age_ms(dot(seq), right_stamp, end), real_ms);

@@ -194,7 +194,8 @@ fn a_document_that_was_overwritten_many_times_is_sent_once() {
     world.settle();
     assert!(world.agree());
     // The voter's first overview on the new link names both nodes.
-    let (heartbeats, reached) = (2 * 25 * 65, 2 * 32);
+    let heartbeats = 2 * 25 * 65;
+    let reached = 2 * 32;
     assert!(world.sent_bytes - before < 2_500 + heartbeats + reached, "{} bytes", world.sent_bytes - before);
 }
 
@@ -287,7 +288,8 @@ fn nodes_with_equal_states_send_only_heartbeats() {
 fn writes_that_are_made_together_see_each_other_and_share_a_commit() {
     let mut world = TestCluster::new(1);
     world.sync(0);
-    let (now, replica) = (world.now, &mut world.nodes[0].replica);
+    let now = world.now;
+    let replica = &mut world.nodes[0].replica;
     let address = Address::new("docs", "1").unwrap();
     replica.write_together(now, |replica| {
         let mut write = |write| replica.write(&[(address.clone(), write)], Awaited::Here, now).is_ok();
@@ -311,7 +313,8 @@ fn a_write_that_was_planned_without_the_lock_is_applied_as_planned() {
     let put = |value: i64| Write::Put(serde_json::Map::from_iter([("a".to_owned(), json!(value))]));
     let writes = [(docs("1"), put(2)), (docs("2"), put(3))];
     let replica = &world.nodes[1].replica;
-    let (planned, late) = (plan_apart(replica, &writes), plan_apart(replica, &writes));
+    let planned = plan_apart(replica, &writes);
+    let late = plan_apart(replica, &writes);
     // A write to another document does not make the plan stale.
     world.put(1, "docs/3", json!({ "a": 1 }));
     let now = world.now;

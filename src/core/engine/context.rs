@@ -75,7 +75,9 @@ impl<T> Deref for ReadOnly<'_, T> {
 impl DataContext<'_> {
     pub fn links(&mut self) -> LinkContext<'_> {
         let Self { now, config, own, membership, state, hybrid, fences, group, peers, out, .. } = self;
-        let (state, group, peers) = (ReadOnly(&mut **state), ReadOnly(&mut **group), &mut *peers.0);
+        let state = ReadOnly(&mut **state);
+        let group = ReadOnly(&mut **group);
+        let peers = &mut *peers.0;
         LinkContext { now: *now, config, own, membership, state, hybrid, fences, group, peers, out }
     }
 }

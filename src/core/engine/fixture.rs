@@ -54,8 +54,8 @@ impl Fixture {
         let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&[n; 32]));
         let id = ReplicaId { node: keys.node(), incarnation: config.incarnation };
         let loaded = Loaded { cluster: Some(ClusterId([9; 16])), ..Loaded::default() };
-        let (membership, Loaded { mut state, log, .. }) =
-            (Membership::load(loaded.cluster, loaded.data_flag, now), loaded);
+        let membership = Membership::load(loaded.cluster, loaded.data_flag, now);
+        let Loaded { mut state, log, .. } = loaded;
         let disk = Persistence::new(&mut state, log, id.node, &config.limits);
         let own = Identity { id, slot: state.intern(id).unwrap(), keys, started_ms: now.wall_ms };
         Self {
@@ -96,7 +96,8 @@ impl Fixture {
 
     pub fn put(&mut self, document: &str, fields: Json) {
         let Json::Object(fields) = fields else { panic!("fields are an object") };
-        let (mut local, address) = (LocalWrites::new(), Address::parse(document).unwrap());
+        let mut local = LocalWrites::new();
+        let address = Address::parse(document).unwrap();
         let cx = &mut lend!(data, self, self.now);
         let ops = local.plan(&[(address.clone(), Write::Put(fields))], &Drafts::inline(), cx).unwrap();
         local.commit(&Vec::from_iter(ops.into_iter().map(|(_, op)| (&address, op))), Awaited::Here, cx).unwrap();

@@ -200,7 +200,8 @@ impl Indexes {
         let indexes: Vec<FieldIndex> = names.into_iter().map(Path::dotted).map(keep_or_create).collect();
         self.dropped.extend(old.into_iter().map(|old| Dropped(Box::new(old.index.dismantle()))));
         if !indexes.is_empty() {
-            let (prefix, built_to) = (format!("{collection}/"), Some("".into()));
+            let prefix = format!("{collection}/");
+            let built_to = Some("".into());
             let table = Table { prefix, schema, indexes, built_to, pending, staged: Vec::new() };
             self.tables.insert(collection.into(), table);
             self.has_new = true;
@@ -388,10 +389,12 @@ mod tests {
     #[test]
     fn a_step_indexes_fewer_documents_if_their_fields_are_large() {
         for (list, is_built_at_once) in [(vec![0; 1], true), (vec![0; 1_900], false)] {
-            let (mut node, mut indexes) = (Fixture::new(1), Indexes::default());
+            let mut node = Fixture::new(1);
+            let mut indexes = Indexes::default();
             (0..40).for_each(|n| node.put(&format!("c/{n}"), json!({ "x": list })));
             let index = ["x.a", "x.b"].map(|name| FieldIndex { path: Path::dotted(name), index: Index::default() });
-            let (prefix, built_to) = ("c/".to_owned(), Some("".into()));
+            let prefix = "c/".to_owned();
+            let built_to = Some("".into());
             node.state.read_changes(&mut indexes.position);
             indexes.tables.insert("c".into(), Table { prefix, built_to, indexes: index.into(), ..Default::default() });
             indexes.index_backlog(&mut lend!(indexes, node));

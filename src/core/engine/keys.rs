@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn a_signature_holds_for_its_message_and_its_node_only() {
-        let (alice, bob) = (Ed25519::from_seed(&[1; 32]), Ed25519::from_seed(&[2; 32]));
+        let alice = Ed25519::from_seed(&[1; 32]);
+        let bob = Ed25519::from_seed(&[2; 32]);
         let signature = alice.sign(&[7; 32]);
         assert!(bob.verify(&alice.node(), &[7; 32], &signature));
         assert!(!bob.verify(&alice.node(), &[8; 32], &signature));

@@ -467,7 +467,8 @@ impl Message<'_> {
                 let digests =
                     Digests { clock: u128::from_le_bytes(r.array()?), state: u128::from_le_bytes(r.array()?) };
                 let report = read_pairs(&mut r, names)?;
-                let (voters, has_data) = (r.varint()?, r.u8()? != 0);
+                let voters = r.varint()?;
+                let has_data = r.u8()? != 0;
                 let times = Timestamps { sent_ms: r.varint()?, echo_ms: r.varint()? };
                 let attributes = MemberAttributes::from_byte(r.u8()?)?;
                 let pulse = Pulse::read(&mut r)?;
@@ -493,7 +494,9 @@ impl Message<'_> {
                     _ => return Err(DecodeError::Bounds("a session's mode")),
                 };
                 let clock = read_all(&mut r, 35, |r| {
-                    let (slot, seq, head_seq) = (names.read(r)?, read_seq(r)?, read_seq(r)?);
+                    let slot = names.read(r)?;
+                    let seq = read_seq(r)?;
+                    let head_seq = read_seq(r)?;
                     Ok(ClockEntry { slot, seq, head_seq, head: r.array()? })
                 })?;
                 Message::SyncStart {
@@ -505,29 +508,37 @@ impl Message<'_> {
                 }
             }
             SYNC_CHUNK => {
-                let (session, index) = (r.u64()?, read_size(&mut r, u32::MAX as usize)? as u32);
+                let session = r.u64()?;
+                let index = read_size(&mut r, u32::MAX as usize)? as u32;
                 return Ok(Message::SyncChunk { session, index, left_bytes: r.varint()?, body: r.rest() });
             }
             SYNC_PIECE => {
-                let (session, index) = (r.u64()?, read_size(&mut r, u32::MAX as usize)? as u32);
-                let (left_bytes, piece) = (r.varint()?, Piece::read(&mut r)?);
+                let session = r.u64()?;
+                let index = read_size(&mut r, u32::MAX as usize)? as u32;
+                let left_bytes = r.varint()?;
+                let piece = Piece::read(&mut r)?;
                 return Ok(Message::SyncPiece { session, index, left_bytes, piece, body: r.rest() });
             }
             SYNC_SKIP => {
-                let (session, cell) = (r.u64()?, u128::from_le_bytes(r.array()?));
+                let session = r.u64()?;
+                let cell = u128::from_le_bytes(r.array()?);
                 Message::SyncSkip { session, cell, have: read_size(&mut r, usize::MAX)? }
             }
             SYNC_ACK => Message::SyncAck { session: r.u64()?, next: read_size(&mut r, u32::MAX as usize)? as u32 },
             SYNC_CANCEL => Message::SyncCancel { session: r.u64()? },
             SYNC_GONE => Message::SyncGone { session: r.u64()? },
             SYNC_SYMBOLS => {
-                let (session, of, start) = (r.u64()?, Compared::read(&mut r)?, read_size(&mut r, SYMBOLS_MAX)?);
+                let session = r.u64()?;
+                let of = Compared::read(&mut r)?;
+                let start = read_size(&mut r, SYMBOLS_MAX)?;
                 let items = read_size(&mut r, u32::MAX as usize)?;
                 return Ok(Message::SyncSymbols { session, of, start, items, body: r.rest() });
             }
             SYNC_MORE => Message::SyncMore { session: r.u64()?, have: read_size(&mut r, SYMBOLS_MAX)? },
             SYNC_FOUND => {
-                let (session, of, whole) = (r.u64()?, Compared::read(&mut r)?, r.u8()? != 0);
+                let session = r.u64()?;
+                let of = Compared::read(&mut r)?;
+                let whole = r.u8()? != 0;
                 if r.rest().len() > SYMBOLS_MAX * 8 {
                     return Err(DecodeError::Bounds("the entries wanted"));
                 }
@@ -590,7 +601,8 @@ fn serde_body<T: Serialize>(w: &mut Writer, kind: u8, body: &T) {
 }
 
 fn read_batch<'a>(mut r: Reader<'a>, names: &PeerSlots) -> Result<Batch<'a>, DecodeError> {
-    let (replica, first) = (names.read(&mut r)?, read_seq(&mut r)?);
+    let replica = names.read(&mut r)?;
+    let first = read_seq(&mut r)?;
     let count = r.varint()?;
     let signature = r.array()?;
     // An op takes at least five bytes.

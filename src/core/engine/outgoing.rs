@@ -57,7 +57,8 @@ struct Sealed {
 
 impl Group {
     pub fn new(slot: Slot) -> Self {
-        let (ops, recent) = (OpWriter::new(slot, OwnSlots), VecDeque::new());
+        let ops = OpWriter::new(slot, OwnSlots);
+        let recent = VecDeque::new();
         Self { first: 0, count: 0, ops, prompt: false, sent_us: 0, sealed: None, recent, recent_bytes: 0 }
     }
 
@@ -112,7 +113,9 @@ impl Group {
         now: Now,
     ) {
         let ops = std::mem::replace(&mut self.ops, OpWriter::new(own.slot, OwnSlots)).into_bytes();
-        let (first, count, prompt) = (self.first, std::mem::take(&mut self.count), std::mem::take(&mut self.prompt));
+        let first = self.first;
+        let count = std::mem::take(&mut self.count);
+        let prompt = std::mem::take(&mut self.prompt);
         let batch = Batch { replica: own.slot, first, count, signature: [0; 64], ops: &ops };
         let mut full = OpWriter::new(own.slot, FullIds { replica_table: state.replica_table() });
         for (op, seq) in OpReader::new(&batch, OwnSlots).zip(batch.first..) {
@@ -194,8 +197,10 @@ pub(super) fn send_live(
     config: &Config,
     out: &mut Outbox,
 ) -> u64 {
-    let (last, message) = (Dot::new(batch.replica, batch.last()), Message::Batch { batch: batch.clone(), prompt });
-    let (named, message) = (message.slots(), Arc::<[u8]>::from(message.encode()));
+    let last = Dot::new(batch.replica, batch.last());
+    let message = Message::Batch { batch: batch.clone(), prompt };
+    let named = message.slots();
+    let message = Arc::<[u8]>::from(message.encode());
     let mut sent = 0;
     for peer in to {
         let shed = config.hooks.rare();

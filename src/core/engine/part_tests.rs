@@ -27,7 +27,8 @@ use crate::clock::Clock;
 use crate::document::batch::PeerSlots;
 
 fn pair() -> (Fixture, Fixture) {
-    let (mut a, mut b) = (Fixture::new(1), Fixture::new(2));
+    let mut a = Fixture::new(1);
+    let mut b = Fixture::new(2);
     a.link(b.own.id);
     b.link(a.own.id);
     (a, b)
@@ -55,7 +56,8 @@ fn batch(at: &mut Fixture, document: &str, fields: serde_json::Value) -> Vec<Arc
 }
 
 fn gossip(to: &mut Fixture, parked: &mut Parked, sent: &[Arc<[u8]>]) {
-    let (from, mut sync) = (to.peers.linked()[0], Synchronizer::new(&to.config.incarnation, to.now));
+    let from = to.peers.linked()[0];
+    let mut sync = Synchronizer::new(&to.config.incarnation, to.now);
     receive(to, sent, |to, message, slots| {
         let Message::Batch { batch, prompt } = message else { panic!("{message:?}") };
         parked.on_batch(from, &batch, prompt, slots, &mut sync, &mut lend!(data, to, to.now)).unwrap();
@@ -64,7 +66,8 @@ fn gossip(to: &mut Fixture, parked: &mut Parked, sent: &[Arc<[u8]>]) {
 
 #[test]
 fn a_batch_after_a_gap_waits_for_the_missing_batch() {
-    let ((mut a, mut b), mut parked) = (pair(), Parked::default());
+    let (mut a, mut b) = pair();
+    let mut parked = Parked::default();
     let [first, second, third] = ["c/1", "c/2", "c/3"].map(|name| batch(&mut a, name, json!({ "n": 1 })));
     gossip(&mut b, &mut parked, &[first, third].concat());
     assert_eq!((parked.len(), b.get("c/1"), b.get("c/3")), (1, json!({ "n": 1 }), json!(null)));
@@ -79,7 +82,9 @@ fn a_catch_up_brings_the_documents_in_one_step() {
     let [mut server, mut puller] = [&a, &b].map(|node| Synchronizer::new(&node.config.incarnation, node.now));
     // The lost batches have announced the replica, so start on a new link.
     a.link(b.own.id);
-    let (a_id, b_id, mut finished) = (a.own.id.node, b.own.id.node, Vec::new());
+    let a_id = a.own.id.node;
+    let b_id = b.own.id.node;
+    let mut finished = Vec::new();
     puller.want_pull(a_id, &mut lend!(links, b, b.now));
     receive(&mut a, &b.sent(), |a, message, slots| {
         server.handle_message(b_id, message, slots, &mut lend!(links, a, a.now)).unwrap();
@@ -96,8 +101,11 @@ fn a_catch_up_brings_the_documents_in_one_step() {
 
 #[test]
 fn a_fence_quarantines_later_batches_until_it_is_released() {
-    let ((mut a, mut b), mut parked) = (pair(), Parked::default());
-    let (replica, by, reason) = (a.own.id.to_string(), "ada".into(), String::new());
+    let (mut a, mut b) = pair();
+    let mut parked = Parked::default();
+    let replica = a.own.id.to_string();
+    let by = "ada".into();
+    let reason = String::new();
     let fence = Fence { replica, version: 1, seq: 0, state: FenceState::Fenced, by, reason, at_ms: 0 };
     parked.on_fence(a.own.id, fence.clone(), &mut lend!(data, b, b.now));
     gossip(&mut b, &mut parked, &batch(&mut a, "c/1", json!({ "n": 1 })));
@@ -129,7 +137,8 @@ fn concurrent_values_become_a_conflict_and_a_finding() {
 
 #[test]
 fn a_silent_member_is_lost_and_its_return_is_reported() {
-    let ((mut a, b), mut cuts) = (pair(), Cuts::default());
+    let (mut a, b) = pair();
+    let mut cuts = Cuts::default();
     let peer = b.own.id.node;
     a.add_member(a.own.id.node);
     assert_eq!(a.membership.update_liveness(&mut lend!(members, a, a.now)), []);
@@ -175,7 +184,8 @@ fn the_audit_records_a_repeated_incident_once() {
 
 #[test]
 fn a_clock_report_counts_once_its_ops_are_durable() {
-    let ((mut a, mut b), mut reports) = (pair(), ClockReports::default());
+    let (mut a, mut b) = pair();
+    let mut reports = ClockReports::default();
     a.put("c/1", json!({ "n": 1 }));
     let from = a.own.id.node;
     ClockReports::default().send_if_due(

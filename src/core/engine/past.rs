@@ -117,7 +117,8 @@ impl ClockReports {
     pub(super) fn answer_requests(&mut self, electorate: Electorate<'_>, cx: &mut LinkContext<'_>) {
         let Some(latest) = self.requests.values().map(|(at, _)| *at).max() else { return };
         self.summarize(electorate, cx);
-        let (final_until, now_ms) = (self.summary.0.final_until, cx.now.mono_ms());
+        let final_until = self.summary.0.final_until;
+        let now_ms = cx.now.mono_ms();
         let done = self.requests.extract_if(.., |_, (at, until_ms)| final_until >= *at || now_ms >= *until_ms);
         let done = Vec::from_iter(done.map(|(node, _)| node));
         self.send(&done, false, electorate, cx);
@@ -131,7 +132,9 @@ impl ClockReports {
     fn summarize(&mut self, electorate: Electorate<'_>, cx: &LinkContext<'_>) {
         // A node that has not caught up may not know all members.
         let heard = self.heard(cx.membership.members(), cx.own.id.node).filter(|_| cx.membership.has_current_data());
-        let (is_voter, mut down, mut until) = (electorate.votes_here(), BTreeMap::new(), None::<HybridTime>);
+        let is_voter = electorate.votes_here();
+        let mut down = BTreeMap::new();
+        let mut until = None::<HybridTime>;
         for (node, at) in heard {
             match is_voter && !cx.membership.overview().reached.contains(&node) {
                 true => _ = down.insert(node, at),
@@ -148,8 +151,11 @@ impl ClockReports {
             self.summarize(electorate, cx);
         }
         cx.flush_group();
-        let (at, Summary { final_until, down }) = (cx.hybrid.stamp(cx.now.wall_ms), &self.summary.0);
-        let (final_until, clock, down) = (at.min(*final_until), cx.state.clock().clone(), down.clone());
+        let at = cx.hybrid.stamp(cx.now.wall_ms);
+        let Summary { final_until, down } = &self.summary.0;
+        let final_until = at.min(*final_until);
+        let clock = cx.state.clock().clone();
+        let down = down.clone();
         let message = Message::ClockReport(ClockReport { asks, at, final_until, clock, down });
         for peer in to {
             cx.peers.link_mut(peer).into_iter().for_each(|link| link.clock_reported_ms = Some(cx.now.mono_ms()));

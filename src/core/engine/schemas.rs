@@ -256,7 +256,8 @@ impl Schemas {
 fn declared(view: &DocumentView) -> Option<(Schema, u64)> {
     let text = view.fields.get(DEFINITION)?.to_string();
     let winner = Schema::from_json(&text).ok()?;
-    let (mut schema, siblings) = (winner.clone(), view.siblings.get(DEFINITION).into_iter().flatten());
+    let mut schema = winner.clone();
+    let siblings = view.siblings.get(DEFINITION).into_iter().flatten();
     siblings.filter_map(|it| Schema::from_json(&it.value.to_string()).ok()).for_each(|it| schema.absorb(&it));
     let text = if schema == winner { text } else { schema.to_json().to_string() };
     Some((schema, xxh3_64(text.as_bytes())))

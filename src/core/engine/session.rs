@@ -170,7 +170,8 @@ impl Sessions<'_> {
     /// Adds the writes of a holder to those of the `earlier` holders. A holder without a session may have seen all
     /// that this node has. The writes at this node always count, because a holder may have children.
     pub fn hand_over(&self, earlier: &SessionToken, session: Option<&SessionToken>) -> Handover {
-        let (stable, own) = (self.membership.recent_stable(), self.membership.own);
+        let stable = self.membership.recent_stable();
+        let own = self.membership.own;
         // A client can invent entries, so nobody must wait for one that this node cannot confirm.
         let seen = session.map_or_else(|| self.token_of_all(stable), |session| self.present_part(session));
         let mut entries = session.into_iter().flat_map(|session| &session.entries);
@@ -216,7 +217,8 @@ mod tests {
         for writer in [2, 1, 3] {
             world.set(writer, "notes/1", "n", writer);
             world.run(200);
-            let (replica, none) = (world.replica(0), Clock::new());
+            let replica = world.replica(0);
+            let none = Clock::new();
             let mut token = SessionToken::of_write(replica.id().key(), 1);
             token.merge(&replica.sessions().token_of_all(&none));
             replica.sessions().shorten_token(&mut token, &none);

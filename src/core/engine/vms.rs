@@ -53,7 +53,8 @@ impl VmIndex {
     /// The names of the workers and the hosts on which a VM may run.
     pub(super) fn hosts(&self, state: &State, schemas: &Schemas) -> BTreeSet<String> {
         let node_of = |worker: &str| {
-            let (document, schema) = (state.document(&format!("workers/{worker}"))?, schemas.of("workers").0);
+            let document = state.document(&format!("workers/{worker}"))?;
+            let schema = schemas.of("workers").0;
             let view = DocumentView::of_fields(document, schema, state.replica_table(), &|it| it == "automatic")?;
             view.fields.get("automatic")?["node"].as_str().map(str::to_owned)
         };
@@ -63,7 +64,8 @@ impl VmIndex {
 
     /// Call this after the document of a VM has changed.
     pub(super) fn reread(&mut self, vm: &Arc<str>, state: &State, schemas: &Schemas) -> Option<Move> {
-        let (schema, is_wanted) = (schemas.of(COLLECTION).0, |field: &str| FIELDS.contains(&field));
+        let schema = schemas.of(COLLECTION).0;
+        let is_wanted = |field: &str| FIELDS.contains(&field);
         let mut view =
             state.document(vm).and_then(|it| DocumentView::of_fields(it, schema, state.replica_table(), &is_wanted));
         if view.as_mut().and_then(|view| view.fields.remove(VM_LEASE_ENDED)).is_some() {
@@ -97,7 +99,8 @@ impl VmIndex {
     fn follow_host(&mut self, vm: &Arc<str>, view: Option<&DocumentView>) -> Option<Move> {
         let Some(DocumentView { fields, .. }) = view else { return self.last_hosts.remove(vm).and(None) };
         let mut running_on = fields.get("running_on").and_then(Json::as_array).into_iter().flatten();
-        let (last, host) = (self.last_hosts.get(vm), fields.get("host").and_then(Json::as_str));
+        let last = self.last_hosts.get(vm);
+        let host = fields.get("host").and_then(Json::as_str);
         // After a start of this node, a VM whose lease has ended still names its last host.
         let to = host.or_else(|| running_on.clone().next().filter(|_| last.is_none())?.as_str());
         let to: Arc<str> = to.filter(|to| last.is_none_or(|last| **last != **to))?.into();

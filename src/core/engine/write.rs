@@ -154,7 +154,8 @@ impl Planned {
     /// Returns the ops, adjusted so that the first op can have the seq `next_seq`. An op can name the dots of earlier
     /// ops in the same batch, so these dots are shifted.
     pub(super) fn ops_from(mut self, next_seq: u64) -> Vec<(usize, PlannedOp)> {
-        let (me, first) = (self.snapshot.me, self.snapshot.next_seq);
+        let me = self.snapshot.me;
+        let first = self.snapshot.next_seq;
         let dots = self.ops.iter_mut().flat_map(|(_, op)| &mut op.supersedes);
         for dot in dots.filter(|dot| dot.slot() == me && dot.seq() >= first) {
             *dot = Dot::new(me, dot.seq() - first + next_seq);

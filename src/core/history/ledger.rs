@@ -276,7 +276,8 @@ fn pack(entries: &[(u64, &Entry)]) -> Option<Vec<u8>> {
 }
 
 fn unpack(bytes: &[u8]) -> Result<Vec<Entry>, DecodeError> {
-    let (mut reader, damaged) = (Reader::new(bytes), || DecodeError::Bounds("a row of the ledger"));
+    let mut reader = Reader::new(bytes);
+    let damaged = || DecodeError::Bounds("a row of the ledger");
     let len = usize::try_from(reader.varint()?).ok().filter(|len| *len <= PACKED_BYTES_MAX).ok_or_else(damaged)?;
     decode_serde(&lz4_flex::block::decompress(reader.rest(), len).map_err(|_| damaged())?)
 }
@@ -376,7 +377,8 @@ mod tests {
     #[test]
     #[ignore = "slow"]
     fn entries_share_a_row_that_stays_until_the_last_of_them_has_gone() {
-        let (mut ledger, mut disk) = (Ledger::default(), BTreeMap::<Vec<u8>, Vec<u8>>::new());
+        let mut ledger = Ledger::default();
+        let mut disk = BTreeMap::<Vec<u8>, Vec<u8>>::new();
         let mut save = |ledger: &mut Ledger, numbers: std::ops::Range<usize>| {
             numbers.for_each(|n| ledger.enter(entry(n as u64, "1")));
             let Rows { put, remove } = ledger.take_rows();

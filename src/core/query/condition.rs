@@ -62,7 +62,8 @@ impl Condition {
     }
 
     pub fn interpreted(text: &str, node: &IdedExpr, paths: &[Path]) -> Self {
-        let (mut read, mut open) = (Vec::new(), vec![node]);
+        let mut read = Vec::new();
+        let mut open = vec![node];
         while let Some(node) = open.pop() {
             read.extend(path_of(node, paths).filter(|path| !read.contains(path)));
             open.extend(parts(node));

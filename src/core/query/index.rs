@@ -149,10 +149,12 @@ impl Index {
         let mut groups = self.groups();
         let mut next = || if descending { groups.next_back() } else { groups.next() };
         let (first, found) = next()?;
-        let (mut last, mut count) = (first, found.len());
+        let mut last = first;
+        let mut count = found.len();
         while count < documents {
             let (key, found) = next()?;
-            (last, count) = (key, count + found.len());
+            last = key;
+            count = count + found.len();
         }
         Some((Ranges::between(first.min(last), first.max(last)), first == last))
     }

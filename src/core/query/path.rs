@@ -114,7 +114,8 @@ pub struct Mention {
 impl Mention {
     /// The error for a field that does not exist. `text` is the query that contains the mention.
     pub fn unknown(&self, text: &str) -> QueryError {
-        let (field, quoted) = (&self.field, Json::from(self.field.as_str()));
+        let field = &self.field;
+        let quoted = Json::from(self.field.as_str());
         let advice = hints::for_name(text.get(..self.offset).unwrap_or_default(), field)
             .map_or_else(|| format!("correct the name, or write doc[{quoted}] to use it anyway"), str::to_owned);
         QueryError::at(text, self.offset, format!("no document has the field `{field}`: {advice}"))
@@ -139,7 +140,9 @@ impl Column {
     /// Parses a comma-separated list of names. A name is `id`, `host`, `labels.env`, or starts with `doc` as in a
     /// filter.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, QueryError> {
-        let (mut columns, mut offset, mut depth) = (Vec::new(), 0, 0usize);
+        let mut columns = Vec::new();
+        let mut offset = 0;
+        let mut depth = 0usize;
         let is_separator = |c: char| {
             depth = (depth + usize::from(c == '[')).saturating_sub(usize::from(c == ']'));
             c == ',' && depth == 0
@@ -165,7 +168,8 @@ impl Column {
         } else if name.split('.').any(str::is_empty) {
             return Err("the name of a field is missing: write a list like host,memory_mb");
         } else {
-            let (path, offset) = (Path::dotted(name), offset + item.len() - name.len());
+            let path = Path::dotted(name);
+            let offset = offset + item.len() - name.len();
             let mention = path.field().map(|field| Mention { field: field.to_owned(), offset });
             (path, mention)
         };

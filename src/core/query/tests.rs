@@ -222,7 +222,8 @@ proptest! {
         text in filter().prop_filter("too long", |text| text.len() <= FILTER_BYTES_MAX),
         documents in prop::collection::vec(prop::collection::btree_map("[ab]", value(), 0..3), 40),
     ) {
-        let (native, cel) = (Filter::parse(&text).unwrap(), Filter::parse_with(&text, Condition::interpreted).unwrap());
+        let native = Filter::parse(&text).unwrap();
+        let cel = Filter::parse_with(&text, Condition::interpreted).unwrap();
         let path = Path::dotted("a");
         for fields in documents.into_iter().map(Map::from_iter) {
             let document = ("a", &fields);
@@ -237,7 +238,8 @@ proptest! {
     #[ignore = "slow"]
     fn keys_sort_like_their_values_and_decode_to_them(pairs in prop::collection::vec((scalar(), scalar()), 20)) {
         for (a, b) in pairs {
-            let (low, high) = (Key::of(&a), Key::of(&b));
+            let low = Key::of(&a);
+            let high = Key::of(&b);
             let holds = |filter| test(filter, &json!({"a": a, "b": b})) == Ok(true);
             prop_assert!(!holds("a < b") || low < high || low.value().is_none() && low == high, "{} {}", a, b);
             let is_equal = |back: Json| test("a == b", &json!({"a": a, "b": back})) == Ok(true);
@@ -249,7 +251,8 @@ proptest! {
     fn an_index_is_a_map_from_documents_to_keys(
         writes in prop::collection::vec((0u32..20, prop::option::of(0i64..6)), 0..100),
     ) {
-        let (mut index, mut model) = (Index::default(), BTreeMap::new());
+        let mut index = Index::default();
+        let mut model = BTreeMap::new();
         for (document, value) in writes {
             index.set(document * 9, value.map(|value| Key::of(&json!(value))));
             model.insert(document * 9, value);

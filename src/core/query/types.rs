@@ -23,7 +23,8 @@ struct Comparison<'f> {
 
 impl<'f> TypeCheck<'f> {
     pub(super) fn of(condition: &'f Condition) -> Self {
-        let (mut check, mut open) = (Self::default(), vec![condition]);
+        let mut check = Self::default();
+        let mut open = vec![condition];
         while let Some(condition) = open.pop() {
             match condition {
                 Condition::And(both) | Condition::Or(both) => open.extend(both.iter().rev()),
@@ -70,7 +71,8 @@ impl Comparison<'_> {
     }
 
     fn wrong_type(&self, value: &Json) -> String {
-        let (path, wanted) = (self.path, self.wanted[0]);
+        let path = self.path;
+        let wanted = self.wanted[0];
         let advice = match value {
             Json::Array(_) => ": look for an element with `in`, as in \"gpu\" in tags",
             Json::Object(_) => ": name one of its members",

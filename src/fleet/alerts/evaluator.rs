@@ -117,7 +117,8 @@ impl Evaluator {
     /// bounds the windows. `values_of` returns the value of each subject. Without `by`, the only subject is empty.
     pub fn sample_metrics(&mut self, values_of: impl Fn(&MetricRule) -> BTreeMap<String, f64>, now: Now) {
         for (kind, _, metric) in self.rules.over_metrics() {
-            let (windows, values) = (self.windows.entry(kind.clone()).or_default(), values_of(metric));
+            let windows = self.windows.entry(kind.clone()).or_default();
+            let values = values_of(metric);
             if metric.by.is_none() {
                 windows.entry(String::new()).or_default().add(metric, values.get("").copied(), now.mono_ms());
                 continue;
@@ -168,7 +169,8 @@ impl Evaluator {
                     alert.state = State::Firing;
                     changes.push(alert.clone());
                 } else if alert.state == State::Firing && !*holds && now.mono_ms().saturating_sub(*last_ms) >= keep_ms {
-                    (alert.state, alert.resolved_ms) = (State::Resolved, Some(now.wall_ms.max(alert.at_ms)));
+                    alert.state = State::Resolved;
+                    alert.resolved_ms = Some(now.wall_ms.max(alert.at_ms));
                     changes.push(alert.clone());
                 }
                 *holds || alert.state == State::Firing
@@ -232,15 +234,20 @@ impl Evaluator {
         let Some(rule) = rule_of(&self.rules, condition) else { return true };
         let of_kind = self.active.entry(condition.kind.clone()).or_default();
         if let Some(active) = of_kind.get_mut(&condition.subject) {
-            (active.alert.condition, active.last_ms, active.holds) = (condition.clone(), seen_ms, true);
+            active.alert.condition = condition.clone();
+            active.last_ms = seen_ms;
+            active.holds = true;
             active.alert.severity = rule.severity;
             return true;
         }
         let listed = of_kind.len() - usize::from(of_kind.contains_key(MORE));
         let has_room = listed < SUBJECTS_MAX || condition.subject == MORE;
         if has_room {
-            let (subject, severity, area) = (condition.subject.clone(), rule.severity, rule.area);
-            let (state, at_ms) = (State::Pending, now.wall_ms);
+            let subject = condition.subject.clone();
+            let severity = rule.severity;
+            let area = rule.area;
+            let state = State::Pending;
+            let at_ms = now.wall_ms;
             let alert = Alert { condition: condition.clone(), state, severity, area, at_ms, resolved_ms: None };
             of_kind.insert(subject, Active { alert, first_ms: seen_ms, last_ms: seen_ms, holds: true });
         }

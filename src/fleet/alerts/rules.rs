@@ -206,7 +206,8 @@ impl Rules {
 impl Rule {
     fn of(built_in: &BuiltIn) -> Self {
         let BuiltIn { severity, area, for_ms, keep_ms, above, .. } = *built_in;
-        let (summary, advice) = (built_in.summary.to_owned(), built_in.advice.to_owned());
+        let summary = built_in.summary.to_owned();
+        let advice = built_in.advice.to_owned();
         Self { enabled: true, severity, area, summary, advice, runbook: None, for_ms, keep_ms, above, metric: None }
     }
 }
@@ -268,7 +269,8 @@ impl RuleSpec {
         if window_ms > 0 && window_ms / every.0 < 2 {
             return Err(format!("a window needs two samples, and they are {every} apart. Remove or raise `window`"));
         }
-        let (labels, rate) = (self.labels.clone().unwrap_or_default(), self.rate.unwrap_or(false));
+        let labels = self.labels.clone().unwrap_or_default();
+        let rate = self.rate.unwrap_or(false);
         let rule = self.apply(Rule {
             enabled: true,
             severity: AlertSeverity::default(),

@@ -81,7 +81,8 @@ impl Sampler {
         sample.conditions.extend(outdated_members(replica));
         self.measure_lag(replica, &mut sample, now);
         measure_clocks(replica, &mut sample, now);
-        let (backlog, stale) = (backlog(replica), host.checkpoint.map(stale_checkpoint));
+        let backlog = backlog(replica);
+        let stale = host.checkpoint.map(stale_checkpoint);
         sample.conditions.extend([storage(replica, host), salvage(replica), backlog, stale].into_iter().flatten());
         sample
     }
@@ -94,7 +95,8 @@ impl Sampler {
             |id: &ReplicaId| *id == replica.id() || connected(replica).any(|(_, peer)| peer.replica == Some(*id));
         let host = |peer: &NodeIdText| peer.0.parse().map_or_else(|_| peer.0.clone(), |node| name_of(replica, &node));
         let condition = |raised: &(u64, Incident)| {
-            let (incident, is_new) = (&raised.1, !seen.contains(raised));
+            let incident = &raised.1;
+            let is_new = !seen.contains(raised);
             let (subject, holds) = match incident {
                 // `measure_clocks` reports these. It also works while nobody writes.
                 Incident::Skewed { .. } | Incident::ClockBehind { .. } => return None,
@@ -144,7 +146,8 @@ impl Sampler {
             // probes, the clock that the member reported during its catch-up stays unchanged for a long time.
             let lag_ms = lag_ms.min(peer.durable_at_ms(now).saturating_sub(self.connected_ms[node].0));
             if lag_ms >= 1_000 {
-                let (host, seconds) = (name_of(replica, node), lag_ms / 1_000);
+                let host = name_of(replica, node);
+                let seconds = lag_ms / 1_000;
                 let text = format!("the disk of {host} lacks writes that this node had {seconds} s ago");
                 let condition = with(Condition::new("lag", text), json!({ "host": host }));
                 sample.conditions.push(Condition { subject: host, value: Some(lag_ms as f64 / 1e3), ..condition });
@@ -200,7 +203,8 @@ fn not_joined(replica: &Replica) -> Option<Condition> {
 fn lost_voters(replica: &Replica, facts: &HostFacts) -> impl Iterator<Item = Condition> {
     let (reached, voters) = replica.membership().voters_reached();
     replica.ballots().gone().keys().filter(|node| replica.membership().liveness(node) == Liveness::Down).map(move |node| {
-        let (host, needed) = (name_of(replica, node), voters / 2 + 1);
+        let host = name_of(replica, node);
+        let needed = voters / 2 + 1;
         let advice = if replica.membership().has_quorum() { REPLACE } else { RECOVER };
         let old_key = match facts.missed_rotation.contains(node) {
             true => "It has missed a rotation of the key, so it needs a new join string. ",

@@ -185,7 +185,8 @@ fn a_bad_rule_is_refused_with_its_cause() {
 
 #[test]
 fn a_finding_fires_only_after_a_second_inspection_and_holds_until_the_next() {
-    let (mut evaluator, split) = (Evaluator::default(), vec![Condition::new("vm_split", "")]);
+    let mut evaluator = Evaluator::default();
+    let split = vec![Condition::new("vm_split", "")];
     evaluator.set_findings("a", split.clone(), at(0));
     assert!((0..9).all(|second| evaluator.evaluate(Vec::new(), at(second)).is_empty()));
     evaluator.set_findings("a", split, at(9));

@@ -68,7 +68,8 @@ impl Window {
         }
         let is_complete = now_ms.saturating_sub(self.since_ms) >= rule.window_ms;
         // The latest sample is not part of its own baseline.
-        let (count, baseline) = (self.samples.len() as u64, self.mean());
+        let count = self.samples.len() as u64;
+        let baseline = self.mean();
         let squares = || self.samples.iter().map(|(_, sample)| (sample - baseline) * (sample - baseline)).sum::<f64>();
         let mean = baseline + (value - baseline) / (count + 1) as f64;
         let over = match rule.window_ms {
@@ -86,7 +87,8 @@ impl Window {
             Check::Deviation { sigmas, min_change } => {
                 let sigma = (squares() / count as f64).sqrt();
                 let allowed = (sigmas * sigma).max(min_change.unwrap_or(baseline.abs() * MIN_CHANGE_SHARE));
-                let (window, range) = (Millis(rule.window_ms), format!("{} ± {}", Short(baseline), Short(allowed)));
+                let window = Millis(rule.window_ms);
+                let range = format!("{} ± {}", Short(baseline), Short(allowed));
                 match (value - baseline).abs() > allowed {
                     true => broken(value, format!(", which is outside {range}, its usual range over {window}")),
                     false => Reading::Normal(value),

@@ -48,7 +48,8 @@ impl Fills {
         }
         let has_room = self.0.len() < FILLS_MAX;
         if has_room {
-            let (until_ms, known) = (now_ms + length_ms, known.clone());
+            let until_ms = now_ms + length_ms;
+            let known = known.clone();
             self.0.insert(key.clone(), Fill { lease, until_ms, length_ms, known, waiters: BTreeMap::new() });
         }
         has_room

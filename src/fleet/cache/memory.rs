@@ -38,7 +38,8 @@ impl Memory {
     /// Returns the valid value of a key. If the copy has changed since the last lookup, it replaces the entry in
     /// memory. If this copy is no longer valid, the key has no value: the older entry must not come back.
     pub fn find(&mut self, replica: &Replica, key: &Key, now: Now) -> Option<Hit> {
-        let (now_ms, version) = (now.mono_ms(), copies::version(replica, &key.document()));
+        let now_ms = now.mono_ms();
+        let version = copies::version(replica, &key.document());
         let mut had_entry = false;
         if let Some(entry) = self.entries.touch(key) {
             if entry.is_expired(now_ms) && !replica.config().hooks.planted(Mutant::ExpiredEntryReturned) {

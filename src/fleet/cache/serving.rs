@@ -169,7 +169,8 @@ impl<H: Host> Cache<H> {
 
     /// Like [`Cache::lookup`], but the value `unusable` counts as missing.
     async fn lookup_except(&self, unusable: Option<&Arc<str>>, key: &Key, lease: Duration, wait: Duration) -> Lookup {
-        let (deadline, mut has_waited) = (self.host.clock() + wait.min(LEASE_MAX), false);
+        let deadline = self.host.clock() + wait.min(LEASE_MAX);
+        let mut has_waited = false;
         loop {
             let (other, left) = match self.look_once(unusable, key, lease) {
                 Ok(lookup @ Lookup::Hit(_)) if has_waited => {

@@ -24,7 +24,8 @@ fn keys(entries: &Entries) -> Vec<&str> {
 
 #[test]
 fn the_least_recently_used_entry_is_evicted() {
-    let (mut entries, limits) = (Entries::default(), CacheLimits { entries: 3, ..CacheLimits::default() });
+    let mut entries = Entries::default();
+    let limits = CacheLimits { entries: 3, ..CacheLimits::default() };
     assert_eq!(["a", "b", "c", "c"].map(|text| entries.insert(&key(text), entry(1), &limits)), [0; 4]);
     entries.touch(&key("a"));
     assert_eq!(entries.insert(&key("d"), entry(1), &limits), 1);
@@ -34,7 +35,8 @@ fn the_least_recently_used_entry_is_evicted() {
 
 #[test]
 fn a_large_entry_evicts_several_and_an_oversized_entry_evicts_none() {
-    let (mut entries, limits) = (Entries::default(), CacheLimits { bytes: 4_000, ..CacheLimits::default() });
+    let mut entries = Entries::default();
+    let limits = CacheLimits { bytes: 4_000, ..CacheLimits::default() };
     assert_eq!(["a", "b", "c"].map(|text| entries.insert(&key(text), entry(1_000), &limits)), [0; 3]);
     assert_eq!(entries.insert(&key("d"), entry(2_000), &limits), 2);
     assert_eq!(entries.insert(&key("e"), entry(4_000), &limits), 0);
@@ -50,7 +52,9 @@ fn a_copy_lives_only_for_the_rest_of_its_time() {
 
 #[test]
 fn a_lease_stays_valid_after_its_end_until_another_caller_takes_over() {
-    let (mut fills, key, clock) = (Fills::default(), key("a"), Clock::new());
+    let mut fills = Fills::default();
+    let key = key("a");
+    let clock = Clock::new();
     assert!(fills.begin(&key, FillLease(1), 100, &clock, 0));
     assert!(fills.current(&key, 99).is_some() && fills.current(&key, 100).is_none());
     assert!(fills.held(&key, FillLease(1)).is_some());
@@ -60,7 +64,8 @@ fn a_lease_stays_valid_after_its_end_until_another_caller_takes_over() {
 
 #[test]
 fn the_number_of_leases_is_bounded_and_old_ones_make_room() {
-    let (mut fills, clock) = (Fills::default(), Clock::new());
+    let mut fills = Fills::default();
+    let clock = Clock::new();
     assert!((0..FILLS_MAX).all(|n| fills.begin(&key(&n.to_string()), FillLease(1), 100, &clock, 0)));
     assert!(!fills.begin(&key("more"), FillLease(1), 100, &clock, 99));
     assert!(fills.begin(&key("more"), FillLease(1), 100, &clock, 100));

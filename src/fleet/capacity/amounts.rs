@@ -28,7 +28,8 @@ mod tests {
 
     #[test]
     fn a_missing_resource_counts_as_zero_and_no_amount_is_negative() {
-        let (a, b) = (of([("cpus", 2), ("memory_mb", 10)]), of([("memory_mb", 4), ("gpus", 1)]));
+        let a = of([("cpus", 2), ("memory_mb", 10)]);
+        let b = of([("memory_mb", 4), ("gpus", 1)]);
         assert_eq!(a.plus(&b), of([("cpus", 2), ("gpus", 1), ("memory_mb", 14)]));
         assert_eq!(a.minus(&b), of([("cpus", 2), ("memory_mb", 6)]));
         assert_eq!(a.minus(&a), Amounts::default());

@@ -140,7 +140,8 @@ impl<H: Host> Capacities<H> {
         if !self.host.look(|replica| is_gone(replica, &gone)) {
             return Err(CapacityError::NotGone(gone));
         }
-        let (name, mut reclaimed) = (gone.to_string(), None);
+        let name = gone.to_string();
+        let mut reclaimed = None;
         self.decide(worker, |_, escrow| {
             let mut read = self.read(worker)?;
             read.escrow = escrow.clone();

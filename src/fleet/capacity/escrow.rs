@@ -106,7 +106,9 @@ impl Escrow {
             return Err(CapacityError::NoSuchResource(resource.to_owned()));
         }
         if let Some(resource) = needed.beyond(&free) {
-            let (needed, free, others) = (needed.get(resource), free.get(resource), unspent.get(resource));
+            let needed = needed.get(resource);
+            let free = free.get(resource);
+            let others = unspent.get(resource);
             return Err(CapacityError::NoRoom { resource: resource.to_owned(), needed, free, others });
         }
         if self.rights.len() >= RIGHTS_MAX && !self.rights.contains_key(to) {

@@ -75,7 +75,8 @@ impl<H: Host> Capacities<H> {
     /// Like [`Capacities::read`]. If the worker has only declared a capacity so far, a quorum first makes that its
     /// limits.
     pub async fn read_enforced(&self, worker: &str) -> Result<Capacity, CapacityError> {
-        let (read, address) = (self.read(worker), address(worker)?);
+        let read = self.read(worker);
+        let address = address(worker)?;
         let declared = self.host.look(|replica| declared_capacity(replica, worker));
         // A document from version 0.2 can declare more kinds of resources. Those of VMs come first.
         let (of_vms, others): (Vec<_>, Vec<_>) =
@@ -118,7 +119,8 @@ impl<H: Host> Capacities<H> {
         if let Some(settled) = self.find_settled(worker, thing, amounts).await? {
             return Ok(settled);
         }
-        let (held, deadline) = (self.held(worker)?, self.host.clock() + RECALL_WAIT);
+        let held = self.held(worker)?;
+        let deadline = self.host.clock() + RECALL_WAIT;
         for _ in 0..TRIES_MAX {
             match self.try_place(worker, &held, thing, amounts)? {
                 Some(placed) => {
@@ -149,7 +151,8 @@ impl<H: Host> Capacities<H> {
         missing: u64,
         deadline: H::Time,
     ) -> Result<bool, CapacityError> {
-        let (read, me) = (self.read(worker)?, self.me());
+        let read = self.read(worker)?;
+        let me = self.me();
         let can_answer = |by: &str| {
             by.parse().is_ok_and(|by: ReplicaId| by != me && self.host.look(|it| it.membership().is_at_work(&by)))
         };
@@ -171,7 +174,8 @@ impl<H: Host> Capacities<H> {
 
     /// Checks if another node already made the same placement, so that the thing is not placed twice.
     fn placed_elsewhere(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Option<Placed>, CapacityError> {
-        let (capacity, me) = (self.read(worker)?, self.me().to_string());
+        let capacity = self.read(worker)?;
+        let me = self.me().to_string();
         let is_so = |placed: &Placed| {
             let same = placed.thing == thing && placed.amounts == *amounts;
             same && !placed.settled && placed.by != me && !capacity.is_asked_to_drop(placed)
@@ -229,7 +233,8 @@ impl<H: Host> Capacities<H> {
     /// capacity is free when that node learns of the release. If a dead replica placed it, a quorum must agree. A
     /// second release changes nothing.
     pub async fn release(&self, worker: &str, thing: &str) -> Result<Released, CapacityError> {
-        let (address, me) = (address(worker)?, self.me().to_string());
+        let address = address(worker)?;
+        let me = self.me().to_string();
         check_thing(thing)?;
         let (mut capacity, _) = self.local(worker)?;
         let mut released = Released::Nothing;
@@ -268,7 +273,8 @@ impl<H: Host> Capacities<H> {
 
     /// Returns this process's own placement of `thing`, unless the placement is void.
     pub fn own(&self, worker: &str, thing: &str) -> Result<Option<Placed>, CapacityError> {
-        let (capacity, me) = (self.read(worker)?, self.me().to_string());
+        let capacity = self.read(worker)?;
+        let me = self.me().to_string();
         Ok(capacity
             .placements()
             .0
@@ -326,7 +332,8 @@ impl<H: Host> Capacities<H> {
         }
         let replicas = || read.escrow.rights.keys().filter_map(|replica| replica.parse::<ReplicaId>().ok());
         let earlier = self.host.look(|replica| {
-            let (members, membership) = (replica.members(), replica.membership());
+            let members = replica.members();
+            let membership = replica.membership();
             let has_ended = |node| members.is_ephemeral(&node) && !members.is_present(&node) && membership.leads();
             Vec::from_iter(replicas().filter(|it| membership.is_predecessor(it) || has_ended(it.node)))
         });
@@ -369,7 +376,8 @@ impl<H: Host> Capacities<H> {
         if read.settled_though_freed().is_empty() && read.obsolete_drop_requests().is_empty() {
             return Ok(());
         }
-        let (worker, mut read) = (&read.worker, read.clone());
+        let worker = &read.worker;
+        let mut read = read.clone();
         let decided = self.decide(worker, |_, escrow| {
             read.escrow = escrow.clone();
             let freed = read.settled_though_freed();

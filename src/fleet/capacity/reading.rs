@@ -180,7 +180,8 @@ impl Capacity {
 
     /// True if somebody asked the replica to drop this placement.
     pub fn is_asked_to_drop(&self, placed: &Placed) -> bool {
-        let (replica, thing) = (placed.by.clone(), placed.thing.clone());
+        let replica = placed.by.clone();
+        let thing = placed.thing.clone();
         self.freed.contains(&Freed { replica, n: placed.n, thing })
     }
 
@@ -344,7 +345,8 @@ mod tests {
 
     #[test]
     fn an_old_request_to_drop_does_not_release_a_later_placement() {
-        let (rights, cells) = (escrow(&[("n/a", 1, 30)]), json!({ "n/a/x": cell(8, 30) }));
+        let rights = escrow(&[("n/a", 1, 30)]);
+        let cells = json!({ "n/a/x": cell(8, 30) });
         let left = read(&rights, &cells, &["n/a/3/x"]).left_by("n/a");
         let capacity = read(&rights.settle("n/a", left).unwrap(), &cells, &["n/a/3/x"]);
         assert_eq!((capacity.used(), capacity.settled_though_freed()), (mb(30), vec![]));

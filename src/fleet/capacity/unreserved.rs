@@ -11,7 +11,8 @@ use crate::vms::Vm;
 
 /// The limited resources that running VMs use without a reservation. The VM `thing` is left out.
 pub(super) fn unreserved(replica: &Replica, capacity: &Capacity, thing: &str) -> Amounts {
-    let (placements, mut sum) = (capacity.placements().0, Amounts::default());
+    let placements = capacity.placements().0;
+    let mut sum = Amounts::default();
     for name in replica.vms().on(&capacity.worker).filter(|name| ***name != *thing) {
         let vm = replica.view(name).map(|view| Vm::of(name, &view.fields, Vec::new()));
         let Some(size) = vm.filter(|vm| vm.running_on.contains(&capacity.worker)).and_then(|vm| vm.size) else {
@@ -37,10 +38,12 @@ pub(super) fn check_room(
         return Ok(());
     }
     let placed: Amounts = capacity.placements().0.iter().filter(|it| it.thing == thing).map(|it| &it.amounts).sum();
-    let (needed, free) = (amounts.minus(&placed), capacity.escrow.limits.minus(&capacity.used()).minus(&occupied));
+    let needed = amounts.minus(&placed);
+    let free = capacity.escrow.limits.minus(&capacity.used()).minus(&occupied);
     match occupied.iter().find(|(resource, _)| needed.get(resource) > free.get(resource)) {
         Some((resource, occupied)) => {
-            let (needed, free) = (needed.get(resource), free.get(resource));
+            let needed = needed.get(resource);
+            let free = free.get(resource);
             Err(CapacityError::Occupied { resource: resource.to_owned(), needed, free, occupied })
         }
         None => Ok(()),
@@ -60,7 +63,8 @@ mod tests {
         for (id, cpus, worker, runs) in
             [("old", 5, "ash", true), ("reserved", 1, "ash", true), ("ended", 2, "ash", false), ("far", 2, "oak", true)]
         {
-            let (size, running_on) = (json!({ "cpus": cpus, "memory_mb": 9 }), Vec::from_iter(runs.then_some(worker)));
+            let size = json!({ "cpus": cpus, "memory_mb": 9 });
+            let running_on = Vec::from_iter(runs.then_some(worker));
             let fields = json!({ "size": size, "running_on": running_on, "running_under": { worker: 1 } });
             net.put(0, &format!("vms/{id}"), fields);
         }

@@ -31,10 +31,12 @@ impl<'a> Alignment<'a> {
             }
         }
         ties.sort_unstable();
-        let (mut same, mut differ) = (Vec::new(), Vec::new());
+        let mut same = Vec::new();
+        let mut differ = Vec::new();
         for (opposite, _, i, j) in ties {
             if let (Some(a), Some(b)) = (one[i], other[j]) {
-                (one[i], other[j]) = (None, None);
+                one[i] = None;
+                other[j] = None;
                 // `not disabled` means `enabled`.
                 if opposite == (a.negated != b.negated) { &mut same } else { &mut differ }.push((a, b));
             }
@@ -43,7 +45,8 @@ impl<'a> Alignment<'a> {
         if let (Some(i), Some(j)) = (name(&one), name(&other)) {
             differ.extend(one[i].take().zip(other[j].take()));
         }
-        let (only_one, only_other) = (one.into_iter().flatten().collect(), other.into_iter().flatten().collect());
+        let only_one = one.into_iter().flatten().collect();
+        let only_other = other.into_iter().flatten().collect();
         Self { same, differ, only_one, only_other }
     }
 

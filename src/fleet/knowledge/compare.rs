@@ -112,7 +112,8 @@ fn contradicting<'a>(one: &'a Reading, other: &'a Reading) -> impl Iterator<Item
     let keys = |clauses: &[Vec<Term>]| clauses.iter().flatten().map(|term| term.key).collect::<Vec<_>>();
     let pairs = (0..one.clauses.len()).flat_map(|i| (0..other.clauses.len()).map(move |j| (i, j)));
     pairs.filter_map(move |(i, j)| {
-        let (a, b) = (&one.clauses[i], &other.clauses[j]);
+        let a = &one.clauses[i];
+        let b = &other.clauses[j];
         let alignment = Alignment::of(a, b);
         // An earlier sentence can say what a clause is about: `Tried the patch. The build fails`.
         let has_same_topic = || {
@@ -273,7 +274,8 @@ mod tests {
             one in words(),
             other in words(),
         ) {
-            let (one, other) = (one.join(" "), other.join(" "));
+            let one = one.join(" ");
+            let other = other.join(" ");
             prop_assert_eq!(class(&one, &one), Some(Class::Duplicate));
             prop_assert_eq!(class(&one, &other), class(&other, &one));
         }

@@ -53,7 +53,8 @@ impl KnowledgeConflict {
         };
         let mut replacements = texts(view.fields.get(REPLACEMENTS));
         replacements.retain(|name| name.starts_with(&replacement_prefix(&pair)));
-        let (is_decided, is_reopened) = (!view.siblings.contains_key(&class), knowledge::is_reopened(name, view));
+        let is_decided = !view.siblings.contains_key(&class);
+        let is_reopened = knowledge::is_reopened(name, view);
         Some(Self { is_decided, is_reopened, class, pair, successor, text, replacements, etag: String::new() })
     }
 
@@ -141,7 +142,8 @@ impl KnowledgeConflicts {
     }
 
     fn reached_from<'a>(&'a self, start: &'a str) -> BTreeSet<&'a str> {
-        let (mut reached, mut open) = (BTreeSet::new(), vec![start]);
+        let mut reached = BTreeSet::new();
+        let mut open = vec![start];
         while let Some(name) = open.pop() {
             open.extend(self.against(name).filter_map(|it| it.successor_of(name)).filter(|next| reached.insert(*next)));
         }

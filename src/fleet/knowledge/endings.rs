@@ -71,7 +71,8 @@ pub fn forms(word: &str) -> Vec<(String, f32)> {
 /// that no word which sorts further from `wanted` can count.
 pub fn likeness(wanted: &str, found: &str, is_english: bool) -> Option<f32> {
     let common: usize = wanted.chars().zip(found.chars()).take_while(|(a, b)| a == b).map(|(c, _)| c.len_utf8()).sum();
-    let (stem, endings) = (letters(&wanted[..common]), [&wanted[common..], &found[common..]]);
+    let stem = letters(&wanted[..common]);
+    let endings = [&wanted[common..], &found[common..]];
     if stem < STEM_LETTERS_MIN {
         return None;
     }
@@ -86,7 +87,8 @@ pub fn likeness(wanted: &str, found: &str, is_english: bool) -> Option<f32> {
 /// The longer the stem, the more its endings may differ. So `baza` fits `bazie`, but `server` does not fit `service`.
 fn are_endings(stem: usize, mut endings: [&str; 2]) -> bool {
     endings.sort_by_key(|ending| letters(ending));
-    let ([short, long], is_vowel) = (endings, |c: char| VOWELS.contains(c));
+    let [short, long] = endings;
+    let is_vowel = |c: char| VOWELS.contains(c);
     let spare = (stem - STEM_LETTERS_MIN).min(3);
     letters(long) <= stem
         && (spare > 0 || long.starts_with(is_vowel))

@@ -84,7 +84,8 @@ impl Grammar {
         let taken = *self;
         // `is currently down` means `is down`.
         if !lexicon().has(word, Trait::Harmless) {
-            (self.link, self.preposition) = (Link::Adjacent, None);
+            self.link = Link::Adjacent;
+            self.preposition = None;
         }
         taken
     }

@@ -116,7 +116,8 @@ impl Index {
             return Err(Full::Items);
         }
         let before = self.remove(&item.id);
-        let (id, kind) = (item.id.clone(), item.kind.clone());
+        let id = item.id.clone();
+        let kind = item.kind.clone();
         let slot = self.by_kind.entry(kind.clone()).or_default().insert(item);
         self.places.insert(id, (kind, slot));
         Ok(before)
@@ -193,7 +194,9 @@ fn evaluate(item: &Item, reading: &Reading, probe: Option<&Probe>, other: &Item,
     let equal = item.content == other.content;
     let verdict = read_and_compare(reading, &Reading::of(&other.content), equal, cosine, options)?;
     let Verdict { class, score, why } = verdict;
-    let (id, content, source) = (other.id.clone(), other.content.clone(), other.source.clone());
+    let id = other.id.clone();
+    let content = other.content.clone();
+    let source = other.source.clone();
     Some(Finding { document: format!("knowledge/{id}"), id, content, source, conflict: None, class, score, why })
 }
 
@@ -209,7 +212,8 @@ impl KindIndex {
         let entry = Some(Entry { item, compressed });
         let slot = match self.free.pop() {
             Some(slot) => {
-                (self.slots[slot as usize], self.marks[slot as usize]) = (entry, mark);
+                self.slots[slot as usize] = entry;
+                self.marks[slot as usize] = mark;
                 slot
             }
             None => {
@@ -253,7 +257,9 @@ impl KindIndex {
         found.sort_by_key(|(key, list)| (list.len(), *key));
         // Count items, not slots: earlier removals must not change the result.
         let held = self.slots.len() - self.free.len();
-        let (mut sums, mut touched, mut visits) = (vec![0u32; self.slots.len()], Vec::new(), 0);
+        let mut sums = vec![0u32; self.slots.len()];
+        let mut touched = Vec::new();
+        let mut visits = 0;
         for (taken, (_, list)) in found.into_iter().enumerate() {
             visits += list.len();
             if taken >= LISTS_MIN && visits > VISITS_MAX {

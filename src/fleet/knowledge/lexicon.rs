@@ -146,7 +146,8 @@ impl Lexicon {
         }
         let roles = |line: &str| line.split(' ').filter_map(|word| lexicon.role(word)).collect::<Vec<_>>();
         let contrasts = file.contrasts.iter().map(|(one, other)| [roles(one), roles(other)]).collect();
-        let (orders, places) = (roles(&file.orders), roles(&file.places));
+        let orders = roles(&file.orders);
+        let places = roles(&file.places);
         Self { contrasts, orders, places, ..lexicon }
     }
 
@@ -215,7 +216,8 @@ impl Lexicon {
     /// Replaces known phrases. Returns each word as a pair: its lower-case form and its original spelling.
     pub fn replace_phrases<'a>(&'a self, spelled: &[&'a str]) -> Vec<(String, &'a str)> {
         let lower: Vec<String> = spelled.iter().map(|word| word.to_lowercase()).collect();
-        let (mut replaced, mut at) = (Vec::new(), 0);
+        let mut replaced = Vec::new();
+        let mut at = 0;
         while at < lower.len() {
             let found = self.phrases.iter().find(|(phrase, _)| lower[at..].starts_with(phrase));
             match found {

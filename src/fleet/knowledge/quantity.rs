@@ -100,7 +100,8 @@ impl Quantity {
     /// Returns true if the quantities agree, and false if they exclude each other. Returns `None` in all other cases.
     pub fn agrees(&self, other: &Self) -> Option<bool> {
         let open = |quantity: &Self| quantity.low.is_infinite() || quantity.high.is_infinite();
-        let (low, high) = (self.low.max(other.low), self.high.min(other.high));
+        let low = self.low.max(other.low);
+        let high = self.high.min(other.high);
         match () {
             () if self.kind != other.kind => None,
             () if self == other => Some(true),

@@ -46,7 +46,8 @@ struct Entry {
 impl Words {
     /// Reads a text.
     pub fn of(text: &str) -> Self {
-        let (mut counts, mut words) = (BTreeMap::<String, f32>::new(), Self::default());
+        let mut counts = BTreeMap::<String, f32>::new();
+        let mut words = Self::default();
         each_word(text, |word| {
             let bare = word.strip_prefix('.').map(|bare| (bare.to_owned(), BARE_WEIGHT));
             forms(word).into_iter().chain(bare).for_each(|(form, weight)| *counts.entry(form).or_default() += weight);
@@ -111,7 +112,8 @@ pub struct Hit {
 impl Query {
     /// Returns `None` for a text without letters and digits.
     pub fn of(text: &str) -> Option<Self> {
-        let (mut words, mut has_english) = (BTreeMap::new(), false);
+        let mut words = BTreeMap::new();
+        let mut has_english = false;
         each_word(text, |word| {
             if words.len() < QUERY_WORDS_MAX {
                 let forms = forms(word);

@@ -119,7 +119,9 @@ fn plain(c: char) -> char {
 /// Splits at line ends, at sentence ends and at semicolons. Also splits at a comma before one of the `OPENERS`.
 fn clauses(text: &str) -> impl Iterator<Item = Vec<&str>> {
     text.lines().flat_map(|line| {
-        let (mut clauses, mut clause, mut before) = (Vec::new(), Vec::new(), "");
+        let mut clauses = Vec::new();
+        let mut clause = Vec::new();
+        let mut before = "";
         for chunk in line.split_whitespace() {
             let word = trim(chunk);
             let opens = word == "but" || (before.ends_with(',') && OPENERS.contains(&word));
@@ -168,11 +170,14 @@ struct Reader {
 
 impl Reader {
     fn read(mut self, words: &[&str], shouted: bool) -> Vec<Term> {
-        let (marked, mut words, mut colons) = (lexicon().replace_phrases(words), Vec::new(), Vec::new());
+        let marked = lexicon().replace_phrases(words);
+        let mut words = Vec::new();
+        let mut colons = Vec::new();
         for word in marked {
             if word.0 == COLON { colons.push(words.len()) } else { words.push(word) }
         }
-        let (mut at, mut labels) = (0, Vec::new());
+        let mut at = 0;
+        let mut labels = Vec::new();
         while let Some((word, shown)) = words.get(at) {
             let proper = at > 0 && !shouted && is_proper(shown);
             let next = words.get(at + 1).map(|(next, _)| next.as_str());

@@ -60,7 +60,9 @@ fn folded(word: &str) -> String {
 fn each_in_name(name: &str, visit: &mut impl FnMut(&str)) {
     let bare = name.trim_end_matches(|c| !is_letter(c));
     let name = ["'s", "\u{2019}s"].iter().find_map(|it| bare.strip_suffix(it)).unwrap_or(name);
-    let (mut first, mut end, mut runs) = (None, 0, 0);
+    let mut first = None;
+    let mut end = 0;
+    let mut runs = 0;
     while let Some(gap) = name[end..].find(is_letter) {
         let mut start = end + gap;
         let run = first_piece(&name[start..], |a, b, _| !is_letter(b) || is_latin(a) != is_latin(b));
@@ -82,7 +84,8 @@ fn each_in_name(name: &str, visit: &mut impl FnMut(&str)) {
                 each_in_run(run, visit);
             }
         }
-        (first, runs) = (first.or(Some(start)), runs + 1);
+        first = first.or(Some(start));
+        runs = runs + 1;
     }
     if let Some(first) = first.filter(|_| runs > 1) {
         visit(&name[first..end]);

@@ -172,7 +172,8 @@ pub fn is_over(document: &Document, age_ms: impl Fn(&str) -> Option<u64>) -> boo
 
 /// The messages that an agent has sent to the mailboxes of its task.
 pub fn sent_by(replica: &Replica, task: &str, agent: &str) -> Vec<Address> {
-    let (state, space) = (replica.state(), space(Some(task)));
+    let state = replica.state();
+    let space = space(Some(task));
     let is_own = |entry: &Entry<'_>| {
         !entry.is_notice() && state.document(entry.name).and_then(envelope).is_some_and(|it| it.outgoing.from == agent)
     };

@@ -201,7 +201,8 @@ impl<'a> Reader<'a> {
     fn page(&self, firsts: &[Entry<'a>], start: Position, limit: usize) -> Page {
         let mut heads = Heads::new();
         firsts.iter().for_each(|first| self.add_head(first.stream, self.covered(first, &start), &mut heads));
-        let (mut position, mut room) = (start.clone(), limit.min(PAGE_MAX));
+        let mut position = start.clone();
+        let mut room = limit.min(PAGE_MAX);
         let mut page = Page { start, ..Page::default() };
         while let Some((_, entry)) = heads.pop_first() {
             let delivery = self.deliver(&entry).filter(|_| !self.is_repeat(&entry, &position));

@@ -8,7 +8,8 @@ use super::*;
 const KEPT: usize = 3;
 
 fn send(net: &mut TestCluster, node: usize, outgoing: OutgoingMessage) -> Sending {
-    let (now, replica) = (net.now, &mut net.nodes[node].replica);
+    let now = net.now;
+    let replica = &mut net.nodes[node].replica;
     let sending = plan_send(replica, &outgoing, KEPT, now).unwrap();
     replica.write(&sending.writes, Awaited::Here, now).unwrap();
     net.pass(1);
@@ -57,7 +58,8 @@ fn an_inbox_has_only_its_own_mailboxes_and_the_highest_priority_comes_first() {
 
 #[test]
 fn a_late_message_is_shown_and_the_acknowledgements_of_both_sides_merge() {
-    let (mut net, bob) = (TestCluster::new(2), Inbox::of("bob"));
+    let mut net = TestCluster::new(2);
+    let bob = Inbox::of("bob");
     net.partition(&[0], &[1]);
     send(&mut net, 1, OutgoingMessage::new("eve", "bob", "early"));
     send(&mut net, 1, OutgoingMessage::new("eve", "bob", "late"));
@@ -75,7 +77,8 @@ fn a_late_message_is_shown_and_the_acknowledgements_of_both_sides_merge() {
 
 #[test]
 fn a_full_mailbox_reports_only_the_drops_of_unacknowledged_messages() {
-    let (mut net, bob) = (TestCluster::new(1), Inbox::of("bob"));
+    let mut net = TestCluster::new(1);
+    let bob = Inbox::of("bob");
     let to_bob = |net: &mut TestCluster, id: &str| {
         send(net, 0, OutgoingMessage { id: Some(id.into()), ..OutgoingMessage::new("ada", "bob", id) }).dropped
     };
@@ -90,7 +93,8 @@ fn a_full_mailbox_reports_only_the_drops_of_unacknowledged_messages() {
 
 #[test]
 fn a_node_that_lags_does_not_show_a_dropped_message_after_a_later_one() {
-    let (mut net, bob) = (TestCluster::new(2), Inbox::of("bob"));
+    let mut net = TestCluster::new(2);
+    let bob = Inbox::of("bob");
     for (to, body) in [("bob", "1"), ("all", "2"), ("bob", "3")] {
         send(&mut net, 0, OutgoingMessage::new("ada", to, body));
     }
@@ -121,7 +125,8 @@ fn an_expired_message_is_hidden_and_the_counter_never_expires() {
 
 #[test]
 fn the_id_of_an_expired_message_is_free_before_the_message_is_deleted() {
-    let (mut net, bob) = (TestCluster::new(1), Inbox::of("bob"));
+    let mut net = TestCluster::new(1);
+    let bob = Inbox::of("bob");
     let outgoing = |body: &str| OutgoingMessage {
         id: Some("x".into()),
         ttl_ms: Some(500),
@@ -137,9 +142,11 @@ fn the_id_of_an_expired_message_is_free_before_the_message_is_deleted() {
 
 #[test]
 fn numbers_rise_after_the_counter_falls_or_is_forged() {
-    let (mut net, bob) = (TestCluster::new(1), Inbox::of("bob"));
+    let mut net = TestCluster::new(1);
+    let bob = Inbox::of("bob");
     let count = |number: u64| sending::put([(layout::NUMBER, number.into())]);
-    let (mut position, ahead) = (Position::default(), net.now.wall_ms + 3_600_000);
+    let mut position = Position::default();
+    let ahead = net.now.wall_ms + 3_600_000;
     for counter in [count(ahead), Write::Delete, count(position::NUMBER_MAX - 1), count(1)] {
         net.write(0, "mailboxes/order", counter);
         send(&mut net, 0, OutgoingMessage::new("ada", "bob", "new"));
@@ -152,7 +159,8 @@ fn numbers_rise_after_the_counter_falls_or_is_forged() {
 #[test]
 fn a_token_cannot_suppress_the_message_of_another_token() {
     let mut net = TestCluster::new(1);
-    let (of_ops, same_id) = (("ops", "ops", "reboot-7"), ("ops", "eve", "reboot-7"));
+    let of_ops = ("ops", "ops", "reboot-7");
+    let same_id = ("ops", "eve", "reboot-7");
     // This id was computed to collide with the one of `ops` in a fast hash, xxh3.
     let colliding = ("e62303", "eve", "xGD8PFrg");
     for (from, token, id) in [same_id, colliding, of_ops, of_ops] {
@@ -225,7 +233,8 @@ fn a_position_with_too_many_streams_must_be_acknowledged() {
 
 #[test]
 fn skipped_messages_do_not_displace_a_delivered_one_from_the_position() {
-    let (mut net, eve) = (TestCluster::new(1), Inbox::of("eve"));
+    let mut net = TestCluster::new(1);
+    let eve = Inbox::of("eve");
     send(&mut net, 0, OutgoingMessage::new("ada", "eve", "for eve"));
     send(&mut net, 0, OutgoingMessage::new("eve", "all", "her own"));
     let page = read(&net, 0, &eve, &Position::default());
@@ -251,7 +260,8 @@ fn an_invalid_message_is_refused_and_the_longest_names_fit() {
         MessageError::Task
     );
     let name = "/".repeat(128);
-    let (task, to) = (Some("t".repeat(512)), Recipient::Group(name.clone()));
+    let task = Some("t".repeat(512));
+    let to = Recipient::Group(name.clone());
     send(
         &mut net,
         0,
@@ -269,7 +279,8 @@ fn an_invalid_message_is_refused_and_the_longest_names_fit() {
 #[test]
 fn a_wrong_clock_ends_no_message_after_a_restart() {
     const HOUR_MS: u64 = 3_600_000;
-    let (mut net, bob) = (TestCluster::new(2), Inbox::of("bob"));
+    let mut net = TestCluster::new(2);
+    let bob = Inbox::of("bob");
     let message = |body: &str| OutgoingMessage { ttl_ms: Some(60_000), ..OutgoingMessage::new("ada", "bob", body) };
     net.now.wall_ms += HOUR_MS;
     send(&mut net, 0, message("right clock"));

@@ -39,7 +39,8 @@ fn grouped<'a>(ordered: &[&'a (String, Observation)]) -> Vec<Vec<&'a (String, Ob
                 groups.join(at, *longest);
             }
             if observed.until_ms >= *until_ms {
-                (*until_ms, *longest) = (observed.until_ms, at);
+                *until_ms = observed.until_ms;
+                *longest = at;
             }
         }
     }
@@ -66,7 +67,8 @@ impl Groups {
     }
 
     fn join(&mut self, a: usize, b: usize) {
-        let (a, b) = (self.first(a), self.first(b));
+        let a = self.first(a);
+        let b = self.first(b);
         self.parents[a.max(b)] = a.min(b);
     }
 }
@@ -113,7 +115,8 @@ pub fn set_names(partition: &mut Partition, name: impl Fn(&NodeId) -> Option<Str
 
 /// No node sees everything. So use the largest reported count, or the number of names if that is larger.
 fn counted<'a>(observed: impl Iterator<Item = (u64, &'a Vec<String>)>) -> Counted {
-    let (mut most, mut names) = (0, BTreeSet::new());
+    let mut most = 0;
+    let mut names = BTreeSet::new();
     for (count, some) in observed {
         most = most.max(count);
         names.extend(some.iter().cloned());
@@ -275,7 +278,8 @@ mod tests {
         let mut all = [observed(1, 0, 9_000, &[2], &[]), observed(2, 0, 9_000, &[1], &[])];
         for (n, (_, observed)) in all.iter_mut().enumerate() {
             observed.locks = vec![Moved { name: "vms/7".into(), token: 4 + n as u64 }];
-            (observed.both, observed.diverged) = (1, vec![format!("tasks/{n}")]);
+            observed.both = 1;
+            observed.diverged = vec![format!("tasks/{n}")];
         }
         let partition = accounts(&all).remove(0);
         assert_eq!(partition.locks, [Moved { name: "vms/7".into(), token: 5 }]);

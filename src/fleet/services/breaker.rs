@@ -58,12 +58,15 @@ impl Breaker {
     /// Resets the counts of consecutive passes and failures. Call this after a gap in the results, and when this node
     /// takes over the breaker of another node.
     pub fn interrupt(&mut self) {
-        (self.failures, self.passes, self.is_current) = (0, 0, false);
+        self.failures = 0;
+        self.passes = 0;
+        self.is_current = false;
     }
 
     pub fn on_pass(&mut self, spec: impl Into<Thresholds>) {
         let spec = spec.into();
-        (self.failures, self.passes) = (0, self.passes.saturating_add(1));
+        self.failures = 0;
+        self.passes = self.passes.saturating_add(1);
         // Only several passes in a row reset the backoff. So after repeated failures, the breaker stays open longer.
         let is_stable = self.passes >= spec.failures;
         if is_stable {
@@ -72,7 +75,8 @@ impl Breaker {
         if self.state == BreakerState::Open && self.is_current && !is_stable {
             self.wait(spec);
         } else {
-            (self.state, self.wait_ms) = (BreakerState::Closed, 0);
+            self.state = BreakerState::Closed;
+            self.wait_ms = 0;
         }
         self.is_current = true;
     }
@@ -80,7 +84,9 @@ impl Breaker {
     /// `is_recovering` is true if the check began before the recovery command had ended.
     pub fn on_failure(&mut self, spec: impl Into<Thresholds>, is_recovering: bool) {
         let spec = spec.into();
-        (self.failures, self.passes, self.is_current) = (self.failures.saturating_add(1), 0, true);
+        self.failures = self.failures.saturating_add(1);
+        self.passes = 0;
+        self.is_current = true;
         match self.state {
             BreakerState::Closed if self.failures >= spec.failures => self.open(spec),
             BreakerState::HalfOpen if !is_recovering => self.open(spec),
@@ -92,7 +98,8 @@ impl Breaker {
     fn open(&mut self, spec: Thresholds) {
         let doubled_ms = spec.interval_ms.saturating_mul(2_u64.saturating_pow(self.openings));
         self.wait_ms = doubled_ms.min(spec.backoff_ms_max).max(spec.interval_ms);
-        (self.state, self.openings) = (BreakerState::Open, self.openings.saturating_add(1));
+        self.state = BreakerState::Open;
+        self.openings = self.openings.saturating_add(1);
     }
 
     fn wait(&mut self, spec: Thresholds) {

@@ -71,7 +71,9 @@ fn validate_check(check: &InstanceCheck, node: &str) -> Result<(), ServiceError>
     check.id.iter().try_for_each(|id| check_name("a check", id))?;
     match (&check.probe, check.ttl_ms) {
         (Some(probe), None) => {
-            let (owner, interval_ms, timeout_ms) = (Some(node.to_owned()), check.interval_ms, check.timeout_ms);
+            let owner = Some(node.to_owned());
+            let interval_ms = check.interval_ms;
+            let timeout_ms = check.timeout_ms;
             spec::validate(&ServiceSpec { owner, interval_ms, timeout_ms, ..ServiceSpec::new(probe.clone()) })
         }
         (None, Some(ttl_ms)) => check_range("the TTL in ms", ttl_ms, spec::INTERVAL_MS),
@@ -84,7 +86,9 @@ pub fn new(service: &str, node: &str, id: &str, spec: InstanceSpec) -> Result<In
     let bytes = json!(spec).to_string().len() as u64;
     check_range("the size of the definition in bytes", bytes, 0..=SPEC_BYTES_MAX)?;
     let checks: Vec<_> = spec.checks.iter().map(|check| InstanceHealth::initial(check.starts_healthy)).collect();
-    let (service, node, id) = (service.to_owned(), node.to_owned(), id.to_owned());
+    let service = service.to_owned();
+    let node = node.to_owned();
+    let id = id.to_owned();
     let instance = Instance { service, node, id, spec, status: InstanceHealth::worst(&checks), checks };
     validate(&instance).map(|()| instance)
 }
@@ -93,7 +97,8 @@ pub fn new(service: &str, node: &str, id: &str, spec: InstanceSpec) -> Result<In
 pub fn read(replica: &Replica, document: &str) -> Option<Instance> {
     let stored = replica.state().document(document).filter(|stored| !is_orphaned(replica, stored))?;
     let mut fields = replica.documents().show(document, stored)?.fields;
-    let (service, node) = (fields.get("service")?.as_str()?, fields.get("node")?.as_str()?);
+    let service = fields.get("service")?.as_str()?;
+    let node = fields.get("node")?.as_str()?;
     let id = document.strip_prefix(&format!("{INSTANCES}/{service}/{node}/"))?;
     fields.insert("id".to_owned(), id.into());
     let mut instance = Instance::deserialize(Json::Object(fields)).ok().filter(|it| validate(it).is_ok())?;

@@ -25,7 +25,9 @@ const UNWRITABLE_MS_MAX: u64 = 1_000;
 /// Checks the services that this node owns or has taken over, until the node stops.
 pub async fn monitor<H: Host, P: Prober>(host: H, prober: P) {
     let me = host.look(|replica| replica.config().name.clone());
-    let (changes, services, scheduler) = (host.changes(), BTreeMap::new(), Scheduler::new(host.clone()));
+    let changes = host.changes();
+    let services = BTreeMap::new();
+    let scheduler = Scheduler::new(host.clone());
     let mut monitor = Monitor { host, prober, me, changes, services, scheduler, cannot_write: false };
     monitor.read_all();
     let prefix = format!("{COLLECTION}/");
@@ -35,7 +37,8 @@ pub async fn monitor<H: Host, P: Prober>(host: H, prober: P) {
         if monitor.retract_reports() {
             yield_now().await;
         }
-        let (host, changes) = (&monitor.host, monitor.changes);
+        let host = &monitor.host;
+        let changes = monitor.changes;
         let changed = async {
             host.changed_in(changes, &prefix).await;
             host.sleep(Duration::from_millis(LOOK_MS)).await;
@@ -69,7 +72,8 @@ impl<H: Host, P: Prober> Monitor<H, P> {
     }
 
     fn read_changes(&mut self) {
-        let (prefix, mut changed) = (format!("{COLLECTION}/"), BTreeSet::new());
+        let prefix = format!("{COLLECTION}/");
+        let mut changed = BTreeSet::new();
         loop {
             match self.host.next_changed(&mut self.changes, &prefix) {
                 Ok(Some(name)) => _ = changed.insert(name),
@@ -111,7 +115,8 @@ impl<H: Host, P: Prober> Monitor<H, P> {
 
     /// Starts the jobs that are due, as far as the limits allow. Returns the time until the next call, in ms.
     fn start_due(&mut self) -> u64 {
-        let (now, services) = (self.host.now(), &mut self.services);
+        let now = self.host.now();
+        let services = &mut self.services;
         let cannot_write = !services.is_empty()
             && self.host.look(|replica| {
                 services.values_mut().flatten().for_each(|it| it.begin_if_due(replica, now));
@@ -182,13 +187,16 @@ impl<H: Host, P: Prober> Monitor<H, P> {
         let checked = match done {
             Done::Checked(checked) if !duty.is_new => checked,
             Done::Recovered(answer) => {
-                let (kind, node, at_ms) = (EventKind::Recovery, self.me.clone(), now.wall_ms);
+                let kind = EventKind::Recovery;
+                let node = self.me.clone();
+                let at_ms = now.wall_ms;
                 return duty.events.push(ServiceEvent { kind, node, at_ms, answer: Some(answer), backoff_ms: None });
             }
             Done::Checked(_) | Done::Heartbeat => return,
         };
         if let Some((report, events)) = self.host.look(|replica| watcher.on_checked(checked, replica, now)) {
-            let (address, recovery) = (&watcher.record.address, watcher.record.spec.recovery_at(&self.me));
+            let address = &watcher.record.address;
+            let recovery = watcher.record.spec.recovery_at(&self.me);
             let lacks_recovery = recovery.is_some_and(|command| !self.prober.has_recovery(address.id(), command));
             publish(&self.host, &self.me, address, Report { lacks_recovery, ..report }, &events);
             let standing = self.host.look(|replica| Record::read(replica, address, now).ok()?.own_standing(replica));

@@ -181,7 +181,9 @@ impl OwnInstances {
 
     /// The workflow that checks these instances until the node stops. Run it once.
     pub fn check<H: Host, P: Prober>(&self, host: H, prober: P) -> impl Future<Output = ()> + Send + use<H, P> {
-        let (scheduler, instances, recoveries) = (Scheduler::new(host.clone()), BTreeMap::new(), VecDeque::new());
+        let scheduler = Scheduler::new(host.clone());
+        let instances = BTreeMap::new();
+        let recoveries = VecDeque::new();
         Checker { host, prober, scheduler, instances, recoveries, unwritten: BTreeSet::new() }.run(self.inbox.clone())
     }
 }
@@ -224,11 +226,13 @@ impl OwnInstance {
     /// Withdraws the passed checks of an earlier process if they are from before the boot of the host at `boot_ms`. The
     /// program has ended since, and may not have started again. A restart of the node alone changes nothing.
     pub fn withdraw_results_before(&self, host: &impl Host, boot_ms: u64) -> Result<(), WriteError> {
-        let (_results, now_ms) = (locked(&self.results), host.now().wall_ms);
+        let _results = locked(&self.results);
+        let now_ms = host.now().wall_ms;
         let is_outdated = host.look(|replica| {
             // A time in the future means that the clock was set back, as by a boot without a battery.
             let since_boot = boot_ms..=now_ms.saturating_add(replica.config().max_clock_skew_ms);
-            let (state, name) = (replica.state(), format!("{INSTANCES}/{}", self.instance));
+            let state = replica.state();
+            let name = format!("{INSTANCES}/{}", self.instance);
             let cells = state.document(&name).into_iter().flat_map(|document| document.cells_of("checks"));
             cells.flat_map(|cell| cell.valued()).any(|entry| {
                 *state.replica_table().id(entry.dot.slot()) != replica.id() && !since_boot.contains(&entry.at.ms())
@@ -268,7 +272,8 @@ impl OwnInstance {
         answer: Answer,
         was_recovering: bool,
     ) -> Result<(), WriteError> {
-        let (check, Instance { service, spec, .. }) = (&mut results.checks[index], &*self.instance);
+        let check = &mut results.checks[index];
+        let Instance { service, spec, .. } = &*self.instance;
         let (mut status, must_recover) = check.breaker.on_answer(answer, was_recovering);
         status.lacks_recovery = spec.recover.as_ref().is_some_and(|command| !prober.has_recovery(service, command));
         if must_recover && results.recovery == Recovery::Off {
@@ -317,7 +322,9 @@ impl OwnInstance {
     }
 
     fn on_recovered(&self, host: &impl Host, answer: Answer) -> Result<(), WriteError> {
-        let (kind, node, at_ms) = (EventKind::Recovery, self.instance.node.clone(), host.now().wall_ms);
+        let kind = EventKind::Recovery;
+        let node = self.instance.node.clone();
+        let at_ms = host.now().wall_ms;
         let event = ServiceEvent { kind, node, at_ms, answer: Some(answer), backoff_ms: None };
         let written = self.publish(host, None, Some(event));
         locked(&self.results).recovery = Recovery::Off;
@@ -393,14 +400,17 @@ impl<H: Host, P: Prober> Checker<H, P> {
 
     fn expect_heartbeat(&mut self, own: &Arc<OwnInstance>, index: usize) {
         let Some(ttl) = own.instance.spec.checks[index].ttl_ms.map(Duration::from_millis) else { return };
-        let (key, was_recovering, own) = ((own.number, index), own.is_recovering(), own.clone());
+        let key = (own.number, index);
+        let was_recovering = own.is_recovering();
+        let own = own.clone();
         self.scheduler.expect_heartbeat(key, ttl, was_recovering, async move { own.heartbeats[index].wait().await });
     }
 
     fn start_checks(&mut self) -> u64 {
         self.scheduler.start_due(|(number, index)| {
             let own = self.instances.get(number)?;
-            let (Instance { service, id, .. }, check) = (&*own.instance, &own.instance.spec.checks[*index]);
+            let Instance { service, id, .. } = &*own.instance;
+            let check = &own.instance.spec.checks[*index];
             Some(Attempt {
                 prober: self.prober.for_instance(id, !check.tls_skip_verify),
                 service: service.clone(),
@@ -425,7 +435,8 @@ impl<H: Host, P: Prober> Checker<H, P> {
     fn start_recoveries(&mut self) {
         while let Some(number) = self.recoveries.pop_front_if(|number| self.scheduler.may_recover(&(*number, 0))) {
             let Some(own) = self.instances.get(&number) else { continue };
-            let (mut results, Instance { service, id, spec, .. }) = (locked(&own.results), &*own.instance);
+            let mut results = locked(&own.results);
+            let Instance { service, id, spec, .. } = &*own.instance;
             let is_needed = results.checks.iter().any(|check| check.failing_since_ms.is_some());
             match spec.recover.as_ref().filter(|_| is_needed) {
                 Some(command) => {

@@ -195,7 +195,8 @@ impl<H: Host, K: Ord + Clone + Send + 'static> Scheduler<H, K> {
         heartbeat: impl Future<Output = ()> + Send + 'static,
     ) {
         let expired = Done::Checked(Checked { answer: CheckOutcome::Expired.into(), took_ms: 0, was_recovering });
-        let (host, of_job) = (self.host.clone(), key.clone());
+        let host = self.host.clone();
+        let of_job = key.clone();
         let wait = async move { (of_job, within(&host, ttl, heartbeat).await.map_or(expired, |()| Done::Heartbeat)) };
         self.running.insert(key, self.jobs.start(wait));
     }
@@ -207,7 +208,9 @@ impl<H: Host, K: Ord + Clone + Send + 'static> Scheduler<H, K> {
 
     /// Starts a recovery command. Ask `may_recover` first.
     pub fn recover(&mut self, key: K, prober: impl Prober, service: &str, command: &str) {
-        let (host, service, command) = (self.host.clone(), service.to_owned(), command.to_owned());
+        let host = self.host.clone();
+        let service = service.to_owned();
+        let command = command.to_owned();
         self.recovering.insert(key.clone());
         self.jobs.start(async move {
             let answer = within(&host, Duration::from_millis(RECOVERY_MS_MAX), prober.recover(&service, &command));
@@ -244,7 +247,8 @@ impl<H: Host, K: Ord + Clone + Send + 'static> Scheduler<H, K> {
             wait_ms *= 2;
         }
         let attempt = Attempt { was_recovering: attempt.was_recovering || self.recovering.contains(&key), ..attempt };
-        let (host, of_job) = (self.host.clone(), key.clone());
+        let host = self.host.clone();
+        let of_job = key.clone();
         let job = self.jobs.start(async move { (of_job, Done::Checked(attempt.run(&host).await)) });
         self.running.insert(key.clone(), job);
         self.insert(key, Planned { due_ms: now_ms + wait_ms, ..planned });
@@ -252,7 +256,8 @@ impl<H: Host, K: Ord + Clone + Send + 'static> Scheduler<H, K> {
 
     /// Forgets a check, and frees its place under the limits.
     fn stop(&mut self, key: &K) -> (Option<Planned>, Option<JobId>) {
-        let (planned, job) = (self.remove(key), self.running.remove(key));
+        let planned = self.remove(key);
+        let job = self.running.remove(key);
         if let (Some(planned), Some(_)) = (&planned, job) {
             self.load.remove(planned.cost());
         }
@@ -279,7 +284,8 @@ impl<H: Host, K: Ord + Clone + Send + 'static> Scheduler<H, K> {
 impl Timing {
     /// Checks with different names are spread differently.
     pub fn new(name: &str, check: &Check, interval_ms: u64) -> Self {
-        let (spread_ms, is_command) = (xxh3_64(name.as_bytes()) % interval_ms, matches!(check, Check::Command(_)));
+        let spread_ms = xxh3_64(name.as_bytes()) % interval_ms;
+        let is_command = matches!(check, Check::Command(_));
         Self { interval_ms, spread_ms, is_command }
     }
 }
@@ -292,7 +298,8 @@ impl Planned {
 
 impl<P: Prober> Attempt<P> {
     async fn run(self, host: &impl Host) -> Checked {
-        let (began, timeout) = (host.clock(), Duration::from_millis(self.timeout_ms));
+        let began = host.clock();
+        let timeout = Duration::from_millis(self.timeout_ms);
         let answer = within(host, timeout, self.prober.check(&self.service, &self.check, self.is_owner)).await;
         let answer = answer.unwrap_or_else(|| self.prober.explain_timeout(&self.check, timeout).into());
         let took: Duration = host.clock() - began;

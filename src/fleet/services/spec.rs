@@ -131,6 +131,7 @@ pub(super) fn validate(spec: &ServiceSpec) -> Result<(), ServiceError> {
 }
 
 pub(super) fn check_range(what: &'static str, got: u64, range: RangeInclusive<u64>) -> Result<(), ServiceError> {
-    let (min, max) = (*range.start(), *range.end());
+    let min = *range.start();
+    let max = *range.end();
     if range.contains(&got) { Ok(()) } else { Err(ServiceError::Range { what, min, max, got }) }
 }

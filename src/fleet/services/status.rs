@@ -105,7 +105,8 @@ impl Record {
             |cause: String| ServiceError::Unreadable { name: name(), cause: cause.chars().take(200).collect() };
         let spec = ServiceSpec::deserialize(spec).map_err(|error| unreadable(error.to_string()))?;
         validate(&spec).map_err(|error| unreadable(error.to_string()))?;
-        let (subject, mut standing) = (subject_of(&spec), BTreeMap::new());
+        let subject = subject_of(&spec);
+        let mut standing = BTreeMap::new();
         let reports = entries(replica, address, REPORTS).into_iter().filter_map(|(node, report)| {
             let report = Report::deserialize(report).ok().filter(|report| report.subject == subject)?;
             let sub = map::encode_key(FieldKind::Lww, &node);

@@ -95,7 +95,8 @@ fn a_node_without_a_quorum_counts_refusals_but_not_timeouts() {
     cluster.put(0, WEB, json!({ "health_check": spec() }));
     cluster.run(5_000);
     let health = |cluster: &TestCluster, outcome: CheckOutcome| {
-        let (replica, now) = (cluster.replica(0), cluster.now);
+        let replica = cluster.replica(0);
+        let now = cluster.now;
         let mut watcher = Watcher::new(Record::read(replica, &address("web").unwrap(), now).unwrap(), now);
         watcher.begin_if_due(replica, now);
         let checked = Checked { answer: outcome.into(), took_ms: 1, was_recovering: false };
@@ -110,7 +111,8 @@ fn a_node_without_a_quorum_counts_refusals_but_not_timeouts() {
 
 #[test]
 fn a_service_keeps_its_latest_events_in_order_whatever_the_clock_says() {
-    let (mut cluster, web) = (TestCluster::new(1), address("web").unwrap());
+    let mut cluster = TestCluster::new(1);
+    let web = address("web").unwrap();
     cluster.put(0, WEB, json!({ "health_check": spec() }));
     for at_ms in (0..EVENTS_MAX as u64 + 5).rev() {
         let event = ServiceEvent { kind: EventKind::Failing, node: "n0".into(), at_ms, answer: None, backoff_ms: None };

@@ -73,7 +73,8 @@ impl Watcher {
             if node == me || self.record.reports.get(node).is_some_and(|(known, _)| known == report) {
                 continue;
             }
-            (self.heard_ms, self.takeover_ms) = (now.mono_ms(), None);
+            self.heard_ms = now.mono_ms();
+            self.takeover_ms = None;
             if own_rank.is_some_and(|own| record.rank(node, report.health) < own) {
                 self.duty = None;
             }
@@ -112,12 +113,14 @@ impl Watcher {
 
     /// Treats each standing report of another node like a heartbeat that keeps arriving while its writer is at work.
     fn follow_standing(&mut self, replica: &Replica, now: Now) {
-        let (record, me) = (&self.record, &replica.config().name);
+        let record = &self.record;
+        let me = &replica.config().name;
         let own_rank = self.duty.as_ref().filter(|_| !record.spec.is_owner(me)).map(|it| record.rank(me, it.health));
         for (node, (writer, _)) in record.standing.iter().filter(|(node, _)| *node != me) {
             let Some(off_work_ms) = replica.membership().off_work_ms(writer, now) else { continue };
             if now.mono_ms().saturating_sub(off_work_ms) > self.heard_ms {
-                (self.heard_ms, self.takeover_ms) = (now.mono_ms() - off_work_ms, None);
+                self.heard_ms = now.mono_ms() - off_work_ms;
+                self.takeover_ms = None;
             }
             let rank = record.reports.get(node).map(|(report, _)| record.rank(node, report.health));
             if off_work_ms == 0 && own_rank.zip(rank).is_some_and(|(own, other)| other < own) {
@@ -140,7 +143,9 @@ impl Watcher {
 
     /// Applies the result of a check. Returns the report to publish, and the events.
     pub fn on_checked(&mut self, checked: Checked, replica: &Replica, now: Now) -> Option<(Report, Vec<ServiceEvent>)> {
-        let (duty, spec, me) = (self.duty.as_mut()?, &self.record.spec, &replica.config().name);
+        let duty = self.duty.as_mut()?;
+        let spec = &self.record.spec;
+        let me = &replica.config().name;
         let Checked { answer, took_ms, was_recovering } = checked;
         let is_owner = spec.is_owner(me);
         let is_connected = || is_owner && spec.check.is_local() || replica.membership().has_quorum();
@@ -151,7 +156,8 @@ impl Watcher {
             outcome if outcome.is_silence() && !is_connected() => Health::Unconfirmed,
             _ => Health::Failing,
         };
-        let (old_health, old_state) = (std::mem::replace(&mut duty.health, health), duty.breaker.state);
+        let old_health = std::mem::replace(&mut duty.health, health);
+        let old_state = duty.breaker.state;
         duty.has_passed |= health == Health::Healthy;
         match health {
             Health::Healthy => duty.breaker.on_pass(spec),
@@ -176,10 +182,13 @@ impl Watcher {
         let backoff_ms = (breaker.state == BreakerState::Open).then_some(breaker.wait_ms);
         duty.events.extend(breaker_event(old_state, breaker.state).map(|kind| event(kind, None, backoff_ms)));
         let is_new = !duty.has_passed && self.record.reports.values().all(|(report, _)| report.is_new);
-        let (subject, at_ms) = (subject_of(spec), now.wall_ms);
-        let (lacks_recovery, stands) = (false, false);
+        let subject = subject_of(spec);
+        let at_ms = now.wall_ms;
+        let lacks_recovery = false;
+        let stands = false;
         let report = Report { n: 0, subject, at_ms, took_ms, answer, health, breaker, is_new, lacks_recovery, stands };
-        (duty.published, duty.reported_ms) = (Some(report), now.mono_ms());
+        duty.published = Some(report);
+        duty.reported_ms = now.mono_ms();
         Some((report, std::mem::take(&mut duty.events)))
     }
 
@@ -201,7 +210,8 @@ impl Watcher {
     }
 
     fn has_turn(&mut self, replica: &Replica, now: Now) -> bool {
-        let (spec, service) = (&self.record.spec, self.record.address.id());
+        let spec = &self.record.spec;
+        let service = self.record.address.id();
         let is_stale = now.mono_ms() >= self.heard_ms + spec.stale_after_ms();
         if !is_stale || replica.config().hooks.planted(Mutant::NeverTakenOver) {
             return false;

@@ -45,7 +45,8 @@ impl<H: Host> Tasks<H> {
             return Err(TaskError::Circle { id: id.to_owned(), other });
         }
         let deadline = self.host.clock() + ARRIVAL_WAIT;
-        let (mut results, mut bytes) = (Map::new(), 0);
+        let mut results = Map::new();
+        let mut bytes = 0;
         for other in wanted {
             address(other)?;
             wait_until(&self.host, deadline, || self.prerequisite(other).is_some()).await;
@@ -169,7 +170,8 @@ impl Graph {
 
     /// Replaces the prerequisites of a task. Returns the old and the new ones.
     pub fn replace(&mut self, id: &str, edges: Edges) -> Vec<Arc<str>> {
-        let (key, old) = (Arc::<str>::from(id), self.prerequisites.remove(id).unwrap_or_default());
+        let key = Arc::<str>::from(id);
+        let old = self.prerequisites.remove(id).unwrap_or_default();
         for other in old.keys() {
             if self.dependents.get_mut(other).is_some_and(|all| all.remove(id).is_some() && all.is_empty()) {
                 self.dependents.remove(other);
@@ -201,7 +203,8 @@ impl Graph {
 
     /// One of the `wanted` tasks that is `id`, or waits for it, perhaps through others.
     fn first_behind(&self, id: &str, wanted: &BTreeSet<&str>) -> Option<String> {
-        let (mut open, mut seen) = (vec![id], BTreeSet::new());
+        let mut open = vec![id];
+        let mut seen = BTreeSet::new();
         while let Some(id) = open.pop() {
             if wanted.contains(id) {
                 return Some(id.to_owned());

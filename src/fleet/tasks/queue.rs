@@ -89,7 +89,8 @@ impl<H: Host> Queue<H> {
         if !self.has_ready() || admit(&self.host, worker).await.is_err() {
             return Ok(None);
         }
-        let (mut lost, rank) = (BTreeSet::new(), self.rank());
+        let mut lost = BTreeSet::new();
+        let rank = self.rank();
         while lost.len() < LOST_MAX {
             let Some(picked) = self.pick(rank, &lost) else { return Ok(None) };
             match Tasks::on(self.host.clone()).take(&picked.id, worker, lease).await {

@@ -140,7 +140,8 @@ impl QueueIndex {
 
     /// Describes a prerequisite, unless it is done.
     pub(super) fn blocker(&self, id: &str) -> Option<Blocker> {
-        let (state, outlook) = (self.tasks.get(id).filter(|it| !it.is_expired).map(|it| it.state), self.outlook(id));
+        let state = self.tasks.get(id).filter(|it| !it.is_expired).map(|it| it.state);
+        let outlook = self.outlook(id);
         (outlook != Outlook::Done).then(|| Blocker { id: id.to_owned(), state, stuck: outlook == Outlook::Stuck })
     }
 
@@ -477,7 +478,9 @@ impl IndexedQueue {
         self.move_due(now_ms, tasks);
         let age_ms = |since_ms: i64| now_ms.saturating_sub_signed(since_ms);
         let waiting_ms = self.oldest(TaskState::Pending).next().map(|(since_ms, _)| age_ms(since_ms));
-        let (blocked, stuck, idle_ms) = (self.blocked.len() as u64, self.stuck, self.worked_ms.map(age_ms));
+        let blocked = self.blocked.len() as u64;
+        let stuck = self.stuck;
+        let idle_ms = self.worked_ms.map(age_ms);
         QueueActivity { queue: queue.to_owned(), depth: self.depth(), blocked, stuck, waiting_ms, idle_ms }
     }
 

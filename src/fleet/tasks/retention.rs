@@ -46,7 +46,9 @@ pub fn read(replica: &Replica, queue: &str) -> Retention {
 pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TaskError> {
     // With a time in the future, each new task with this id would count as finished.
     let now_ms = tasks.host.look(|replica| plausible_ms(replica, tasks.host.now()));
-    let (host, address, decision) = (&tasks.host, address(&task.id)?, task::expire(task, now_ms)?);
+    let host = &tasks.host;
+    let address = address(&task.id)?;
+    let decision = task::expire(task, now_ms)?;
     // Somebody may retry a task that is not done at this moment. And while the voters remember a task, a new task with
     // its id would count as finished. In a busy queue, most tasks are long forgotten and need no decision.
     let may_be_retried = task.state != TaskState::Done;

@@ -350,7 +350,8 @@ mod tests {
     #[test]
     fn a_retry_and_the_end_of_the_retention_exclude_each_other() {
         let failed = task(json!({ "state": "failed", "attempt": 1, "created_ms": 5 }));
-        let (retrial, expiry) = (retry(&failed).unwrap(), expire(&failed, 9).unwrap());
+        let retrial = retry(&failed).unwrap();
+        let expiry = expire(&failed, 9).unwrap();
         for (first, second) in [(&retrial, &expiry), (&expiry, &retrial)] {
             let is_broken = |test: &(String, _)| first.set.iter().any(|set| set.0 == test.0 && set.1 != test.1);
             assert!(second.tests.iter().any(is_broken), "{first:?}");

@@ -74,7 +74,8 @@ impl<H: Host> Tasks<H> {
             return Ok(task);
         }
         // Count from the end of the task, so that lost writes do not hold up every later reader.
-        let (name, now) = (address(id)?, self.host.now());
+        let name = address(id)?;
+        let now = self.host.now();
         let age_ms = self.host.look(|it| it.arrivals().age_ms(it.state().document(name.as_str())?, ENDED_CLOCK, now));
         let left = handover::WAIT.saturating_sub(Duration::from_millis(age_ms.unwrap_or_default()));
         handover::wait_until(&self.host, self.host.clock() + left, || self.has_writes(&task)).await;
@@ -306,7 +307,8 @@ pub(super) fn read<H: Host>(host: &H, id: &str, fields: &Map<String, Json>, stal
     if task.state == TaskState::Pending
         && let Some((field, delay_ms)) = task::delay(&task, fields)
     {
-        let (name, now) = (format!("{COLLECTION}/{id}"), host.now());
+        let name = format!("{COLLECTION}/{id}");
+        let now = host.now();
         let age_ms = host.look(|replica| replica.arrivals().age_ms(replica.state().document(&name)?, field, now));
         let left_ms = delay_ms.saturating_sub(age_ms.unwrap_or_default());
         task.not_before_ms = if left_ms > 0 { now.wall_ms + left_ms } else { task.not_before_ms.min(now.wall_ms) };

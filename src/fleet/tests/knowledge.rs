@@ -191,7 +191,8 @@ fn item(n: usize, content: String) -> Item {
 #[test]
 #[ignore = "it measures time, so nothing else should run"]
 fn a_check_among_the_longest_texts_is_bounded() {
-    let (words, mut rng) = (vocabulary(), Rng(11));
+    let words = vocabulary();
+    let mut rng = Rng(11);
     let mut index = Index::new();
     let long = |rng: &mut Rng| {
         let sentences: Vec<String> = (0..400).map(|_| sentence(&words, rng)).collect();
@@ -218,20 +219,24 @@ fn resident_bytes() -> usize {
 fn a_check_against_a_hundred_thousand_items_takes_less_than_ten_milliseconds() {
     const ITEMS: usize = 100_000;
     const CHECKS: usize = 1_000;
-    let (words, mut rng) = (vocabulary(), Rng(7));
+    let words = vocabulary();
+    let mut rng = Rng(7);
     let texts: Vec<String> = (0..ITEMS).map(|_| sentence(&words, &mut rng)).collect();
-    let (before, started) = (resident_bytes(), Instant::now());
+    let before = resident_bytes();
+    let started = Instant::now();
     let mut index = Index::new();
     for (n, text) in texts.iter().enumerate() {
         index.insert(item(n, text.clone())).unwrap();
     }
-    let (took, bytes) = (started.elapsed(), resident_bytes().saturating_sub(before));
+    let took = started.elapsed();
+    let bytes = resident_bytes().saturating_sub(before);
     println!(
         "{ITEMS} items in {took:.1?}, {} bytes each; {} of it text",
         bytes / ITEMS,
         texts.iter().map(String::len).sum::<usize>() / ITEMS
     );
-    let (mut times, mut findings) = (Vec::new(), 0);
+    let mut times = Vec::new();
+    let mut findings = 0;
     for n in 0..CHECKS {
         let text = match n % 2 {
             0 => sentence(&words, &mut rng),

@@ -50,7 +50,8 @@ pub struct Ages {
 
 /// Takes notes while the node has data whose age matters.
 pub(super) async fn keep_notes<H: UpkeepHost>(host: H) {
-    let (started, mut ages) = (host.clock(), Ages::decode(host.load(Note::Ages), host.now()));
+    let started = host.clock();
+    let mut ages = Ages::decode(host.load(Note::Ages), host.now());
     let are_needed = |replica: &Replica| {
         let state = replica.state();
         let has_any = |collections: [&str; 2]| collections.iter().any(|it| state.visible_in(it).next().is_some());
@@ -100,7 +101,8 @@ impl Ages {
     /// Records the vector clock of this node, with the running time.
     pub fn note(&mut self, replica: &Replica, now: Now) {
         let total_ms = self.total_ms(now);
-        let (state, mut earlier) = (replica.state(), std::mem::take(&mut self.notes));
+        let state = replica.state();
+        let mut earlier = std::mem::take(&mut self.notes);
         let (clock, slots) = &mut self.noted;
         slots.extend(state.clock().above(clock).map(|(slot, _)| slot));
         clock.clone_from(state.clock());
@@ -127,7 +129,8 @@ impl Ages {
 
     /// An entry is at least this old.
     pub(super) fn of_entry(&self, replica: &Replica, entry: &EntryRef<'_>, now: Now) -> u64 {
-        let (table, marks) = (replica.state().replica_table(), replica.members().marks());
+        let table = replica.state().replica_table();
+        let marks = replica.members().marks();
         // A forgotten node has no notes. What it wrote before its mark is at least as old as that.
         let mark = marks.of(&table.id(entry.dot.slot()).node).and_then(|number| marks.write_of(number));
         let dot = mark.filter(|(at, _)| entry.at < *at).map_or(entry.dot, |(_, dot)| dot);
@@ -160,7 +163,9 @@ mod tests {
 
     #[test]
     fn a_year_needs_few_notes_and_no_op_looks_older_than_it_is() {
-        let (mut notes, step_ms, last) = (Vec::new(), NOTE_EVERY.as_millis() as u64, 105_120);
+        let mut notes = Vec::new();
+        let step_ms = NOTE_EVERY.as_millis() as u64;
+        let last = 105_120;
         for seq in 1..=last {
             notes.push((seq, seq * step_ms));
             thin(&mut notes, seq * step_ms);

@@ -22,12 +22,13 @@ const WORKERS_AT_ONCE: usize = 64;
 const IDLE_PAUSE: Duration = Duration::from_secs(60);
 
 pub(super) async fn maintain<H: UpkeepHost>(host: H) {
-    let (capacities, prefixes) =
-        (Capacities::on(host.clone()), [COLLECTION, vms::COLLECTION].map(|it| format!("{it}/")));
+    let capacities = Capacities::on(host.clone());
+    let prefixes = [COLLECTION, vms::COLLECTION].map(|it| format!("{it}/"));
     // The last error for each worker. An error is logged once, not twice a second.
     let mut logged = BTreeMap::<String, CapacityError>::new();
     // The start of the last round, and the changes of the members until then. `None` if that round left work undone.
-    let (mut positions, mut complete) = ([0; 2], None::<(H::Time, u64)>);
+    let mut positions = [0; 2];
+    let mut complete = None::<(H::Time, u64)>;
     loop {
         if host.accounts().workers().is_empty() {
             until_documents(&host, &[COLLECTION]).await;
@@ -40,10 +41,12 @@ pub(super) async fn maintain<H: UpkeepHost>(host: H) {
         if is_recent && !has_changed && !host.accounts().has_work() {
             continue;
         }
-        (positions, complete) = ([host.changes(); 2], Some((host.clock(), host.member_changes())));
+        positions = [host.changes(); 2];
+        complete = Some((host.clock(), host.member_changes()));
         let mut errors = BTreeMap::new();
         for (name, count) in host.names(&prefixes[0]).into_iter().zip(1..) {
-            let (worker, could_decide) = (&name[prefixes[0].len()..], may_decide(&host));
+            let worker = &name[prefixes[0].len()..];
+            let could_decide = may_decide(&host);
             if let Err(error) = maintain_one(&capacities, worker).await {
                 if logged.get(worker) != Some(&error) {
                     tracing::warn!(worker, %error, "cannot update the capacity of a worker; trying again");

@@ -107,7 +107,9 @@ struct Absent {
 impl Absent {
     /// Returns true if a member is back.
     fn update(&mut self, replica: &Replica) -> bool {
-        let (members, membership, away) = (replica.members(), replica.membership(), replica.membership().away());
+        let members = replica.members();
+        let membership = replica.membership();
+        let away = replica.membership().away();
         let counts = [members.departure_count(), members.present_len() as u64, members.expired().len() as u64];
         let is_current = self.made_for == counts && self.away.keys().eq(&away);
         self.away.retain(|node, _| away.contains(node));
@@ -123,7 +125,8 @@ impl Absent {
         let is_ignored = replica.config().hooks.planted(Mutant::ExpiredMemberIgnored);
         let expired = members.expired().filter(|_| !is_ignored);
         let before = std::mem::replace(&mut self.all, self.away.keys().chain(expired).copied().collect());
-        (self.of_counters, self.made_for) = (self.all.iter().collect(), counts);
+        self.of_counters = self.all.iter().collect();
+        self.made_for = counts;
         self.has_permanent = self.all.iter().any(|node| !members.is_ephemeral(node));
         self.changes += u64::from(before != self.all);
         before.difference(&self.all).any(|node| members.is_present(node))

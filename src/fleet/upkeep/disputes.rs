@@ -74,7 +74,8 @@ impl<H: UpkeepHost> Follower<H> {
 
     /// Waits for work, and does some of it. Returns false if the copy has missed changes.
     async fn step(&mut self) -> bool {
-        let (first, now) = (self.checks.first(), self.host.clock());
+        let first = self.checks.first();
+        let now = self.host.clock();
         let is_due = first.is_some_and(|at| at <= now) && self.may_remove();
         let wait = match first {
             _ if is_due || !self.unread.is_empty() => Duration::ZERO,

@@ -52,14 +52,16 @@ async fn delete_next<H: UpkeepHost>(tasks: &Tasks<H>) -> bool {
 }
 
 fn next_due<H: UpkeepHost>(tasks: &Tasks<H>, limit: usize) -> Vec<Task> {
-    let (host, ages) = (&tasks.host, tasks.host.tables().ages());
+    let host = &tasks.host;
+    let ages = tasks.host.tables().ages();
     if !host.takes_writes() {
         return Vec::new();
     }
     tasks.with_index(|index| {
         host.look(|replica| {
             // A node that is cut off or behind may have missed a longer retention.
-            let (membership, now) = (replica.membership(), host.now());
+            let membership = replica.membership();
+            let now = host.now();
             let then = membership.synced(now).filter(|_| membership.has_quorum() && membership.is_up_to_date(now));
             then.map(|then| select(index, replica, &ages, then, limit)).unwrap_or_default()
         })

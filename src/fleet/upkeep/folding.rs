@@ -54,7 +54,8 @@ struct Folded {
 impl Folded {
     /// Adds the rows of the nodes up to the mark `last`. Visits only the rows that are not folded yet.
     fn until(&self, replica: &Replica, last: u64) -> Self {
-        let (state, marks) = (replica.state(), replica.members().marks());
+        let state = replica.state();
+        let marks = replica.members().marks();
         let mut next = Self { clock: self.clock.clone(), ops: self.ops };
         for (slot, seq) in state.clock().above(&self.clock) {
             if marks.of(&state.replica_table().id(slot).node).is_some_and(|mark| mark <= last) {
@@ -91,7 +92,8 @@ fn may_fold(replica: &Replica) -> bool {
 async fn fold_next<H: UpkeepHost>(host: &H, folded: &Folded) -> Option<Folded> {
     let saved = host.load(Note::Folding).and_then(|bytes| serde_json::from_slice::<Wait>(&bytes).ok());
     let mut wait = host.look(|replica| {
-        let (members, last) = (replica.members(), replica.members().marks().last());
+        let members = replica.members();
+        let last = replica.members().marks().last();
         let is_open =
             |it: &Wait| it.last <= last && it.ops > folded.ops && it.ops == folded.until(replica, it.last).ops;
         let awaited = members.present().chain(members.expired().copied()).collect();
@@ -102,7 +104,8 @@ async fn fold_next<H: UpkeepHost>(host: &H, folded: &Folded) -> Option<Folded> {
     wait.awaited = host.look(|it| it.members().present().chain(it.members().expired().copied()).collect());
     let settled = hear_from_all(host, &mut wait, |replica, node| !replica.members().is_ephemeral(node)).await?;
     let next = Some(host.look(|replica| folded.until(replica, wait.last))).filter(|next| next.ops == wait.ops)?;
-    let (names, mut after) = (documents(host, &folded.clock, &next.clock).await, None::<String>);
+    let names = documents(host, &folded.clock, &next.clock).await;
+    let mut after = None::<String>;
     loop {
         let step = host.look(|replica| {
             let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
@@ -129,8 +132,10 @@ async fn hear_from_all<H: UpkeepHost>(
     wait: &mut Wait,
     may_return: fn(&Replica, &NodeId) -> bool,
 ) -> Option<Clock> {
-    let (clock, started) = (host.look(|replica| replica.state().clock().clone()), host.clock());
-    let (mut reports, mut saved_len) = (BTreeMap::<NodeId, Clock>::new(), 0);
+    let clock = host.look(|replica| replica.state().clock().clone());
+    let started = host.clock();
+    let mut reports = BTreeMap::<NodeId, Clock>::new();
+    let mut saved_len = 0;
     while host.look(may_fold) {
         host.look(|replica| {
             let members = replica.members();

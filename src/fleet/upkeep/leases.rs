@@ -22,7 +22,9 @@ const LEASED: &[&str] = &[COLLECTION, vms::COLLECTION];
 const TIDIED_MAX: usize = 64;
 
 pub(super) async fn tidy<H: UpkeepHost>(host: H) {
-    let (tasks, vms, mut quorum_since) = (Tasks::on(host.clone()), Vms::on(host.clone()), host.clock());
+    let tasks = Tasks::on(host.clone());
+    let vms = Vms::on(host.clone());
+    let mut quorum_since = host.clock();
     loop {
         tick(&host, EVERY).await;
         let is_idle = !host.look(is_voter) || !has_documents(&host, LEASED);

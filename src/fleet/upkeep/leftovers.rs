@@ -92,7 +92,8 @@ impl Sweep {
         if !is_due || !replica.membership().has_caught_up() || !is_synced {
             return false;
         }
-        (self.started_ms, self.changes) = (now.mono_ms(), changes);
+        self.started_ms = now.mono_ms();
+        self.changes = changes;
         self.has_waiting.set(false);
         true
     }
@@ -111,7 +112,8 @@ impl Rules<'_> {
     /// The cells of a document that can be freed now.
     fn due<'d>(&self, replica: &Replica, name: &str, document: &'d Document) -> Vec<CellRef<'d>> {
         let is_over = |cell: CellRef<'_>| cell.valued().all(|entry| self.age_ms(replica, &entry) >= self.retention_ms);
-        let (Rounds { old, absent, .. }, table) = (self.rounds, replica.state().replica_table());
+        let Rounds { old, absent, .. } = self.rounds;
+        let table = replica.state().replica_table();
         let is_old =
             |cell: &CellRef<'_>| old.as_ref().is_some_and(|old| cell.valued().all(|entry| old.covers(entry.dot)));
         let records = document.live_cells().filter(|cell| is_removed_shares(cell.key));

@@ -40,11 +40,13 @@ struct Sweep<T> {
 }
 
 pub(super) async fn mark_expired<H: UpkeepHost>(host: H) {
-    let (mut sweeps, mut rule_changes) = (BTreeMap::<String, Sweep<H::Time>>::new(), None);
+    let mut sweeps = BTreeMap::<String, Sweep<H::Time>>::new();
+    let mut rule_changes = None;
     let mut wake = host.clock();
     loop {
         host.sleep_until(wake).await;
-        let (now, changes) = (host.clock(), host.changes());
+        let now = host.clock();
+        let changes = host.changes();
         if now > wake + STALL {
             wake = now + STALL;
             continue;
@@ -52,7 +54,8 @@ pub(super) async fn mark_expired<H: UpkeepHost>(host: H) {
         host.look(|replica| follow_schemas(replica, &mut rule_changes, &mut sweeps, now));
         let due = sweeps.iter_mut().filter(|(_, sweep)| sweep.due <= now).min_by_key(|(_, sweep)| sweep.due);
         if let Some((collection, sweep)) = due {
-            let (ages, after) = (host.tables().ages(), sweep.after.as_deref());
+            let ages = host.tables().ages();
+            let after = sweep.after.as_deref();
             let select = |replica: &Replica, now| next_expired(replica, &ages, collection, after, now);
             sweep.after = sweep_step(&host, select, Replica::expire);
             sweep.due = if sweep.after.is_some() { now } else { now + sweep.pause };

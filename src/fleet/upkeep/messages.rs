@@ -18,7 +18,8 @@ pub(super) async fn delete_expired<H: UpkeepHost>(host: H) {
     loop {
         until_documents(&host, &[COLLECTION]).await;
         tick(&host, PAUSE).await;
-        let (ages, delay_ms) = (host.tables().ages(), host.look(|replica| delay_ms(replica, PAUSE)));
+        let ages = host.tables().ages();
+        let delay_ms = host.look(|replica| delay_ms(replica, PAUSE));
         let select = |replica: &Replica, after: Option<&str>, now| {
             Step::in_collection(replica, COLLECTION, after, |_, document| {
                 is_over(document, |field| Some(ages.of(replica, document, field, now)?.saturating_sub(delay_ms)))

@@ -73,7 +73,8 @@ pub trait UpkeepHost: Host {
         is_wanted: fn(&str) -> bool,
         wait: Duration,
     ) -> impl Future<Output = Option<BTreeSet<Arc<str>>>> + Send {
-        let (until, mut names) = (self.clock() + wait, BTreeSet::<Arc<str>>::new());
+        let until = self.clock() + wait;
+        let mut names = BTreeSet::<Arc<str>>::new();
         async move {
             loop {
                 while let Some(name) = self.next_changed(changes, "").ok()? {

@@ -17,8 +17,8 @@ const LOOKS: u32 = 5;
 /// about ten seconds, so that a restart or a short partition evicts nobody. A member that this node has met alive is
 /// another host with the same name, so only an operator may evict it.
 pub(super) async fn replace_namesakes<H: UpkeepHost>(host: H) {
-    let (name, stored) =
-        (host.look(|replica| replica.config().name.clone()), host.load(Note::Namesakes).unwrap_or_default());
+    let name = host.look(|replica| replica.config().name.clone());
+    let stored = host.load(Note::Namesakes).unwrap_or_default();
     let mut seen_alive: BTreeSet<NodeId> =
         String::from_utf8_lossy(&stored).lines().filter_map(|id| id.parse().ok()).collect();
     let mut seen = BTreeMap::<NodeId, u32>::new();

@@ -39,7 +39,9 @@ pub(super) async fn delete_old<H: UpkeepHost>(host: H) {
 
 /// Returns true if the sweep has read the whole collection, and found nothing old.
 async fn sweep_one<H: UpkeepHost>(host: &H, collection: &str) -> bool {
-    let (ages, has_found, has_ended) = (host.tables().ages(), AtomicBool::new(false), AtomicBool::new(false));
+    let ages = host.tables().ages();
+    let has_found = AtomicBool::new(false);
+    let has_ended = AtomicBool::new(false);
     let select = |replica: &Replica, after: Option<&str>, _| {
         let now = host.now();
         let step = Step::in_collection(replica, collection, after, |name, it| is_old(replica, &ages, name, it, now));
@@ -54,7 +56,8 @@ async fn sweep_one<H: UpkeepHost>(host: &H, collection: &str) -> bool {
 /// True if the retention of a record has ended. The note of a listed conflict stays, because an escalation in it
 /// decides what readers see.
 pub fn is_old(replica: &Replica, ages: &Ages, name: &str, record: &Document, now: Now) -> bool {
-    let (kept_ms, conflicts) = (replica.config().limits.departed_ms, replica.conflicts());
+    let kept_ms = replica.config().limits.departed_ms;
+    let conflicts = replica.conflicts();
     let Some((NOTES, id)) = name.split_once('/') else { return ages.of(replica, record, FIELD, now) >= Some(kept_ms) };
     // A vote whose leader has died leaves a note without a status. The empty field stands for the creation.
     let age_ms = ["status", ""].into_iter().find_map(|field| ages.of(replica, record, field, now));

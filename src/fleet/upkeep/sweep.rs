@@ -32,7 +32,8 @@ impl Step {
         documents: impl Iterator<Item = (&'a Arc<str>, &'a Document)>,
         is_selected: impl Fn(&str, &Document) -> bool,
     ) -> Self {
-        let (mut selected, mut bytes) = (Vec::new(), 0);
+        let mut selected = Vec::new();
+        let mut bytes = 0;
         for (count, (name, document)) in (1..).zip(documents) {
             if is_selected(name, document) {
                 selected.extend(Address::parse(name));

@@ -56,7 +56,8 @@ pub async fn report_host<H: UpkeepHost>(host: H, mut machine: impl Machine) {
     while !host.look(|replica| replica.membership().has_data()) {
         host.sleep(PAUSE_MIN).await;
     }
-    let (mut is_starting, mut waits) = (true, 0..REMOVAL_WAITS_MAX);
+    let mut is_starting = true;
+    let mut waits = 0..REMOVAL_WAITS_MAX;
     // The worker of an earlier host with this name is removed in a moment.
     while waits.next().is_some() && host.look(|replica| ephemeral_host(replica, &name).is_some()) {
         tick(&host, measured::EVERY).await;
@@ -79,9 +80,11 @@ pub async fn report_host<H: UpkeepHost>(host: H, mut machine: impl Machine) {
 /// Adds the worker that sent a request, or renews its heartbeat. A failure does not stop its work.
 pub fn note_worker<H: UpkeepHost>(host: &H, contact: Contact<'_>) {
     let Ok(address) = Address::new(COLLECTION, contact.worker) else { return };
-    let (presence, now) = (Presence::WORKER, host.now());
+    let presence = Presence::WORKER;
+    let now = host.now();
     let plan = |replica: &Replica| {
-        let (name, contacts) = (address.as_str(), &host.tables().contacts);
+        let name = address.as_str();
+        let contacts = &host.tables().contacts;
         let is_recent = |last: Now| now.mono_ms() < last.mono_ms() + presence.ttl_ms(replica, name) / 3;
         if contacts.last(&address).is_some_and(is_recent) && replica.state().is_visible(name) {
             return Vec::new();
@@ -100,7 +103,8 @@ pub fn note_worker<H: UpkeepHost>(host: &H, contact: Contact<'_>) {
 
 /// Records the workers and agents that fall silent at this node.
 pub(super) async fn record_silences<H: UpkeepHost>(host: H) {
-    let (contacts, mut cannot_write) = (&host.tables().contacts, false);
+    let contacts = &host.tables().contacts;
+    let mut cannot_write = false;
     let mut followed = [COLLECTION, agents::COLLECTION].map(|collection| (collection, host.changes()));
     loop {
         followed.iter_mut().for_each(|(collection, changes)| adopt_changed(&host, collection, changes));
@@ -125,7 +129,8 @@ pub(super) async fn record_silences<H: UpkeepHost>(host: H) {
 
 /// Looks at the documents of a collection that have changed since the position `changes`.
 fn adopt_changed<H: UpkeepHost>(host: &H, collection: &str, changes: &mut u64) {
-    let (prefix, mut names) = (format!("{collection}/"), BTreeSet::new());
+    let prefix = format!("{collection}/");
+    let mut names = BTreeSet::new();
     loop {
         match host.next_changed(changes, &prefix) {
             Ok(Some(name)) => _ = names.insert(name),
@@ -142,7 +147,8 @@ fn adopt_changed<H: UpkeepHost>(host: &H, collection: &str, changes: &mut u64) {
 
 /// Removes automatic workers after a long silence. They get an expiry mark, so a concurrent heartbeat keeps the worker.
 pub(super) async fn remove_silent_workers<H: UpkeepHost>(host: H) {
-    let (tasks, started_ms) = (Tasks::on(host.clone()), host.now().mono_ms());
+    let tasks = Tasks::on(host.clone());
+    let started_ms = host.now().mono_ms();
     // A node that is cut off may have missed a drain.
     let is_responsible = |replica: &Replica| replica.membership().has_quorum() && is_first_voter(replica);
     loop {
@@ -153,7 +159,8 @@ pub(super) async fn remove_silent_workers<H: UpkeepHost>(host: H) {
         let busy: BTreeSet<String> =
             tasks.with_index(|index| index.held_by().keys().map(|id| format!("{COLLECTION}/{id}")).collect());
         let select = |replica: &Replica, after: Option<&str>, now| {
-            let (is_responsible, uptime_ms) = (is_responsible(replica), host.now().mono_ms() - started_ms);
+            let is_responsible = is_responsible(replica);
+            let uptime_ms = host.now().mono_ms() - started_ms;
             Step::in_collection(replica, COLLECTION, after, |name, document| {
                 is_responsible && !busy.contains(name) && is_abandoned(replica, name, document, uptime_ms, now)
             })

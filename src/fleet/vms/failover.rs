@@ -74,7 +74,8 @@ impl<H: Host> Vms<H> {
         self.check_quorum()?;
         for _ in 0..ORDER_ATTEMPTS_MAX {
             let lock = read_lock(&self.host, address.as_str()).await?;
-            let (now, vm) = (mode_in(&read_decided(&self.host, &address).await?.fields), self.get(id)?);
+            let now = mode_in(&read_decided(&self.host, &address).await?.fields);
+            let vm = self.get(id)?;
             let may_be_supervised = lock.held.as_ref().is_some_and(|held| {
                 vm.supervised_on.contains(&held.holder) || vm.runs_under(&held.holder, lock.token) != Some(true)
             });
@@ -110,7 +111,8 @@ impl<H: Host> Vms<H> {
         if followed == FailoverMode::Auto && !self.get(id).is_ok_and(is_wanted) {
             return Ok((grant, followed));
         }
-        let (address, read) = (address(id)?, Decision { token: Some(token), ..Decision::default() });
+        let address = address(id)?;
+        let read = Decision { token: Some(token), ..Decision::default() };
         let mode = mode_in(&decide(&self.host, self.host.draw(), &address, &read).await?.fields);
         if mode != followed || !matches!(mode, FailoverMode::BecomingAuto(_)) {
             return Ok((grant, mode));
@@ -148,7 +150,8 @@ impl<H: Host> Renewer for VmRenewer<H> {
     }
 
     async fn renew(&self, name: &str, token: u64) -> Result<H::Time, NotRenewed> {
-        let (id, followed) = (name.split_once('/').map_or(name, |(_, id)| id), *locked(&self.followed));
+        let id = name.split_once('/').map_or(name, |(_, id)| id);
+        let followed = *locked(&self.followed);
         match self.vms.renew_following(id, token, followed).await {
             Ok((grant, mode)) => {
                 *locked(&self.followed) = mode;

@@ -452,7 +452,8 @@ impl Vm {
 
     /// Releases the VM. The decision applies only if this worker holds the VM under this token.
     pub fn free(worker: &str, token: u64) -> Decision {
-        let (tests, set) = (vec![("host".to_owned(), Some(worker.into()))], vec![("host".to_owned(), None)]);
+        let tests = vec![("host".to_owned(), Some(worker.into()))];
+        let set = vec![("host".to_owned(), None)];
         Decision { token: Some(token), tests, set, release: true, ..Decision::default() }
     }
 }
@@ -647,7 +648,8 @@ mod tests {
         let put = |here: Json| Json::Object(put_over(Map::new(), here.as_object().unwrap()));
         let runs = json!({ "power_state": "running", "running_on": ["ash"], "running_under": { "ash": 7 } });
         let mut here = runs.clone();
-        (here["host"], here["note"]) = (json!("ash"), json!("old"));
+        here["host"] = json!("ash");
+        here["note"] = json!("old");
         assert_eq!(put(here), runs);
         assert_eq!(put(json!({ "power_state": "running", "note": "by hand" })), json!({}));
         let named = json!({ "power_state": "paused" }).as_object().unwrap().clone();

@@ -114,7 +114,9 @@ impl<H: Host> Vms<H> {
         let deadline = self.host.clock() + wait.min(WAIT_MAX);
         loop {
             // The attempt finishes even if the caller stops waiting. An aborted attempt could leak a reservation.
-            let (vms, vm, taker) = (self.clone(), id.to_owned(), worker.to_owned());
+            let vms = self.clone();
+            let vm = id.to_owned();
+            let taker = worker.to_owned();
             let attempt = self.host.to_end(async move { vms.attempt(caller, &vm, &taker, lease).await }).await;
             match attempt {
                 Err(VmError::Runs { .. } | VmError::Manual { .. } | VmError::Pinned { .. })
@@ -129,8 +131,10 @@ impl<H: Host> Vms<H> {
 
     /// Waits until the VM appears to be free, or until the deadline.
     async fn await_free(&self, address: &Address, worker: &str, deadline: H::Time) {
-        let (name, host) = (address.as_str(), || self.get(address.id()).ok().and_then(|vm| vm.host));
-        let (mut known, mut asked) = (host(), self.host.clock());
+        let name = address.as_str();
+        let host = || self.get(address.id()).ok().and_then(|vm| vm.host);
+        let mut known = host();
+        let mut asked = self.host.clock();
         loop {
             self.host.sleep_until((self.host.clock() + LOOK).min(deadline)).await;
             self.answer_call(address.id(), worker);
@@ -252,7 +256,8 @@ impl<H: Host> Vms<H> {
         let grant = decided.grant.ok_or(DecideError::Quorum(QuorumError::Unknown))?;
         let mut edits = started(&self.get(id)?, worker, grant.token);
         if caller == VmCaller::Supervisor {
-            let (key, value) = (worker.to_owned(), grant.token.into());
+            let key = worker.to_owned();
+            let value = grant.token.into();
             edits.push(Edit::SetKey { field: "supervised_under".into(), key, value });
         }
         let written = self.write(&address, edits).await;
@@ -267,7 +272,8 @@ impl<H: Host> Vms<H> {
     }
 
     async fn claim(&self, address: &Address, worker: &str, lease: Duration) -> Result<Decided<H::Time>, VmError> {
-        let (id, mut vm) = (address.id().to_owned(), self.get(address.id())?);
+        let id = address.id().to_owned();
+        let mut vm = self.get(address.id())?;
         for _ in 0..ORDER_ATTEMPTS_MAX {
             let mut claim = vm.claim(Take { holder: worker.to_owned(), lease, request: self.host.draw() });
             claim.tests.truncate(if self.host.planted(Mutant::ManualTakenOver) { 1 } else { usize::MAX });
@@ -324,7 +330,9 @@ impl<H: Host> Vms<H> {
         is_silent: bool,
     ) -> Result<VmStop, VmError> {
         check_worker(worker)?;
-        let (vms, id, worker) = (self.clone(), id.to_owned(), worker.to_owned());
+        let vms = self.clone();
+        let id = id.to_owned();
+        let worker = worker.to_owned();
         self.host.to_end(async move { vms.end(caller, &id, &worker, token, is_silent).await }).await
     }
 
@@ -435,7 +443,8 @@ impl<H: Host> Vms<H> {
     /// Fails unless a standby on this worker waits for the VM. Call this before the migration of a supervised VM,
     /// because its supervisor stops it at once.
     pub async fn call_standby(&self, id: &str, worker: &str) -> Result<(), VmError> {
-        let (address, deadline) = (address(id)?, self.host.clock() + STANDBY_WAIT);
+        let address = address(id)?;
+        let deadline = self.host.clock() + STANDBY_WAIT;
         let call = |replica: &Replica| replica.view(address.as_str())?.fields.remove(STANDBY_CALL);
         self.host.edit(&address, vec![Edit::Set { field: STANDBY_CALL.into(), value: worker.into() }])?;
         while self.host.look(call).is_some() {

@@ -77,7 +77,8 @@ impl<H: Host> Vms<H> {
     /// Writes or removes the record of an ended lease. It asks a quorum first, because this voter may have missed a
     /// renewal. Otherwise two voters could undo each other's writes forever.
     async fn record_lease(&self, id: &str) -> Result<(), VmError> {
-        let (address, field) = (address(id)?, VM_LEASE_ENDED.to_owned());
+        let address = address(id)?;
+        let field = VM_LEASE_ENDED.to_owned();
         read_lock(&self.host, address.as_str()).await?;
         let edit = match self.lease_end(&self.get(id)?) {
             Some(end) => Edit::Set { field, value: json!(end) },

@@ -35,7 +35,8 @@ pub struct Contact<'a> {
 impl Contact<'_> {
     /// The edits that add the worker or renew its heartbeat. `None` if the request does not count as a heartbeat.
     pub fn edits(&self, replica: &Replica, address: &Address, now: Now) -> Option<Vec<Edit>> {
-        let (state, name) = (replica.state(), address.as_str());
+        let state = replica.state();
+        let name = address.as_str();
         if !state.is_visible(name) {
             let has_room = state.visible_in(COLLECTION).nth(AUTOMATIC_MAX - 1).is_none();
             return has_room.then(|| vec![self.mark(replica), set_status(Status::Active), beat(now.wall_ms)]);

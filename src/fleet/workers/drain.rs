@@ -31,7 +31,8 @@ pub enum Withheld {
 /// Like [`check_takes_work`]. But a node that is back from a restart or a partition first catches up: it reaches the
 /// voters before it has the writes that it missed, and one of those may be a drain.
 pub async fn admit<H: Host>(host: &H, worker: &str) -> Result<(), Withheld> {
-    let (name, deadline) = (format!("{COLLECTION}/{worker}"), host.clock() + CATCH_UP_WAIT);
+    let name = format!("{COLLECTION}/{worker}");
+    let deadline = host.clock() + CATCH_UP_WAIT;
     let is_behind = |replica: &Replica| {
         replica.state().is_visible(&name)
             && replica.membership().has_quorum()

@@ -65,7 +65,8 @@ pub fn add_to(worker: &mut Worker, replica: &Replica, now: Now) {
     let node = node.filter(|node| replica.members().get(node).is_none_or(|member| member.name == worker.id));
     let Some(measured) = node.and_then(|node| replica.membership().host_metrics(&node, now)) else { return };
     let Ok((at_ms, values)) = serde_json::from_slice::<Measured>(&measured.values) else { return };
-    let (age_ms, ttl_ms) = (measured.age_ms, Presence::WORKER.ttl_ms(replica, &format!("{COLLECTION}/{}", worker.id)));
+    let age_ms = measured.age_ms;
+    let ttl_ms = Presence::WORKER.ttl_ms(replica, &format!("{COLLECTION}/{}", worker.id));
     worker.heartbeat_ms = Some(at_ms);
     for (name, value) in HOST_METRICS.into_iter().zip(values).filter_map(|(name, value)| Some((name, value?))) {
         let metric = value.as_f64().map(|value| Metric { value, age_ms, stale: age_ms > ttl_ms });

@@ -32,7 +32,8 @@ pub fn read(replica: &Replica, worker: &str, fields: &Map<String, Json>, now: No
     let ttl_ms =
         replica.schemas().of(COLLECTION).0.field("heartbeat").and_then(|field| field.ttl_ms).unwrap_or(u64::MAX);
     let metric = |name: &str, value: &Json, age_ms: Option<u64>| {
-        let (value, age_ms) = (value.as_f64().filter(|value| value.abs() <= VALUE_MAX)?, age_ms?);
+        let value = value.as_f64().filter(|value| value.abs() <= VALUE_MAX)?;
+        let age_ms = age_ms?;
         Some((name.to_owned(), Metric { value, age_ms, stale: age_ms > ttl_ms }))
     };
     let published = fields.get(FIELD).and_then(Json::as_object).into_iter().flatten();
@@ -66,7 +67,8 @@ pub fn publish(
     let mut edits = Vec::new();
     for (name, value) in values {
         check_name("a metric", name)?;
-        let (field, key) = (FIELD.to_owned(), name.clone());
+        let field = FIELD.to_owned();
+        let key = name.clone();
         match value {
             _ if HOST_METRICS.contains(&name.as_str()) => return Err(WorkerError::Measured(key)),
             Some(value) if value.abs() <= VALUE_MAX => {
@@ -190,7 +192,8 @@ mod tests {
     fn better_workers_get_more_work_but_not_all_and_equal_workers_get_equal_shares() {
         let shares = |loads: [f64; 4]| {
             let workers = [0, 1, 2, 3].map(|n| worker(&n.to_string(), Some((loads[n], 0))));
-            let (ranking, mut shares) = (Ranking { metric: "load".into(), ..Ranking::default() }, [0; 4]);
+            let ranking = Ranking { metric: "load".into(), ..Ranking::default() };
+            let mut shares = [0; 4];
             for random in (0..16_u128).map(|draws| ((draws / 4) << 64) | (draws % 4)) {
                 shares[ranked(&workers, &ranking, random).candidates[0].worker.parse::<usize>().unwrap()] += 1;
             }

@@ -138,7 +138,9 @@ fn workers_that_do_not_fit_are_counted_by_reason() {
     let statuses = ["gone", "draining", "resting"].map(|status| worker(status, json!({ "status": status })));
     let silent = Worker { alive: false, ..offering("silent", 8, 4096) };
     let eu = |worker: Worker| Worker { labels: [("zone".to_owned(), "eu".to_owned())].into(), ..worker };
-    let (bare, small, full) = (worker("bare", json!({ "status": "active" })), offering("s", 1, 1), offering("f", 4, 4));
+    let bare = worker("bare", json!({ "status": "active" }));
+    let small = offering("s", 1, 1);
+    let full = offering("f", 4, 4);
     let automatic = worker("automatic", json!({ "status": "active", "automatic": {} }));
     let fleet = statuses.into_iter().chain([silent, automatic, offering("us", 8, 8), eu(bare), eu(small), eu(full)]);
     let needs = Needs { needs: Resources::new(2, 2), labels: "zone=eu".parse().unwrap() };

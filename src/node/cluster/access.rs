@@ -127,7 +127,8 @@ impl<'a> AccessTokens<'a> {
         self.prune().await?;
         let NewToken { name, role, collections, ttl_ms, rate } = request;
         let secret = format!("{SECRET_PREFIX}{name}_{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
-        let (hash, created_ms) = (blake3::hash(secret.as_bytes()), self.0.wall_ms());
+        let hash = blake3::hash(secret.as_bytes());
+        let created_ms = self.0.wall_ms();
         let expires_ms = ttl_ms.map(|ttl_ms| created_ms.saturating_add(ttl_ms));
         let grant =
             Grant { hash: hash.to_string(), role, collections, rate, created_ms, expires_ms, by: by.to_owned() };
@@ -201,7 +202,8 @@ impl<'a> AccessTokens<'a> {
 
     /// Makes room for a new token.
     async fn prune(self) -> Result<(), TokensError> {
-        let (tokens, now_ms) = (self.all(None).collect::<Vec<_>>(), self.0.wall_ms());
+        let tokens = self.all(None).collect::<Vec<_>>();
+        let now_ms = self.0.wall_ms();
         if tokens.len() < PRUNED_FROM {
             return Ok(());
         }
@@ -358,7 +360,8 @@ mod tests {
         let too_early = crate::data::past::tests::now(&node);
         let Issued { token, secret, .. } = tokens.create(request("ci"), "ada").await.unwrap();
         let address = address(&token.id).unwrap();
-        let (exported, at) = (fields_here(node.data(), &address), crate::data::past::tests::now(&node));
+        let exported = fields_here(node.data(), &address);
+        let at = crate::data::past::tests::now(&node);
         tokens.revoke("ci", "ada").await.unwrap();
         assert_eq!(node.import(&address, exported).await.unwrap(), [REVOCATION, REVOKED]);
         let request = |at| serde_json::from_value(json!({ "documents": "tokens/", "at": at })).unwrap();

@@ -67,7 +67,8 @@ impl Members {
 /// Sets the files of a forgotten node aside. Returns addresses to join, because the settings may name none.
 pub(crate) fn begin_again(dir: &DataDir) -> Result<Vec<String>, RunError> {
     let Ok(note) = std::fs::read_to_string(dir.path().join(NOTE)) else { return Ok(Vec::new()) };
-    let (mut lines, own) = (note.lines(), Ed25519::from_seed(&*dir.node_key()?).node());
+    let mut lines = note.lines();
+    let own = Ed25519::from_seed(&*dir.node_key()?).node();
     if lines.next() == Some(own.to_string().as_str()) {
         set_aside(dir.path(), own).map_err(|error| RunError::Failed(failure(dir.path(), &error)))?;
     }

@@ -56,7 +56,8 @@ impl Members {
         // Returns the writes after a clock: for each member, and for all former members together. An old report says
         // nothing about the writes that came later.
         let after = |clock: &Clock, reported_ms: Option<u64>| {
-            let (mut counts, mut of_former) = (vec![0_u64; members.len()], 0);
+            let mut counts = vec![0_u64; members.len()];
+            let mut of_former = 0;
             for (slot, seq) in newest.above(clock) {
                 let seq = reported_ms.map_or(seq, |at_ms| replica.arrivals().seq_at(slot, at_ms));
                 let count = column_of(slot).map_or(&mut of_former, |column| &mut counts[column]);
@@ -67,7 +68,8 @@ impl Members {
         let mut totals = self.state.lag_totals.lock();
         totals.update(&newest, table, replica.members().marks());
         let written = members.iter().map(|(id, _)| totals.by_node.get(*id).copied().unwrap_or(0));
-        let (voters, now) = (replica.ballots().voters(), self.node.now());
+        let voters = replica.ballots().voters();
+        let now = self.node.now();
         let rows = members.iter().zip(written).map(|(&(id, member), written)| {
             let mut clock = clock_of(&replica, self.node.id(), id).cloned();
             // A member's writes can arrive before its next report. But it has everything that its process wrote.

@@ -48,7 +48,8 @@ impl Members {
                 error => storage(error.to_string()),
             }
         });
-        let (farewell, inner) = (farewell?, self.node.inner.clone());
+        let farewell = farewell?;
+        let inner = self.node.inner.clone();
         // The departure cannot be taken back. So it must continue even if the client disconnects.
         self.node
             .to_end(async move {

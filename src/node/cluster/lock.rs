@@ -161,7 +161,8 @@ impl Lock {
     /// Asks a quorum for the state of the lock. If somebody holds it, this node starts to watch its lease.
     pub async fn read(&self) -> Result<LockStatus, LockError> {
         let lock = leases::read_lock(&self.node, &self.name).await?;
-        let (replica, now) = (self.node.inner.replica.read(), self.node.now());
+        let replica = self.node.inner.replica.read();
+        let now = self.node.now();
         let status = lock_status(&self.name, &lock, &replica, now);
         // A member that does not vote sees no renewals. But it knows the end once two reads, a lease apart, are equal.
         let has_ended = replica.ballots().watch().expired(&self.name, now.mono_us).is_some();
@@ -189,7 +190,8 @@ pub async fn acquire_for_client<F: Future<Output = bool>>(
     has_left: impl Fn() -> F,
     withdrawn: impl Future<Output = ()>,
 ) -> Result<Grant, LockError> {
-    let (returns, request) = (request.is_some(), request.unwrap_or_else(|| lock.node.draw()));
+    let returns = request.is_some();
+    let request = request.unwrap_or_else(|| lock.node.draw());
     lock.acquire_in(Place { lock, request, taken: false, returns }, holder, lease, wait, has_left, withdrawn).await
 }
 
@@ -222,7 +224,9 @@ impl Place<'_> {
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         if self.taken && tokio::runtime::Handle::try_current().is_ok() {
-            let (lock, request, returns) = (self.lock.clone(), self.request, self.returns);
+            let lock = self.lock.clone();
+            let request = self.request;
+            let returns = self.returns;
             tokio::spawn(async move {
                 if returns {
                     tokio::time::sleep(RETURN_TIME).await;
@@ -323,7 +327,8 @@ impl Drop for LockGuard {
 
 /// Converts a lock to its API form, with its lease as this replica knows it.
 pub(crate) fn lock_status(name: &str, lock: &paxos::Lock, replica: &Replica, now: Now) -> LockStatus {
-    let (held, lease) = (lock.held.as_ref(), replica.membership().lease(name, now));
+    let held = lock.held.as_ref();
+    let lease = replica.membership().lease(name, now);
     let left_ms = replica.ballots().watch().left_ms(name, lock, now.mono_us);
     LockStatus {
         name: name.to_owned(),
@@ -367,7 +372,8 @@ mod tests {
     #[ignore = "slow"]
     async fn only_one_holder_waits_for_lost_writes_and_its_lease_outlasts_the_wait() {
         let node = Node::builder().start().await.unwrap();
-        let (lock, lease) = (node.lock("l"), Duration::from_secs(3));
+        let lock = node.lock("l");
+        let lease = Duration::from_secs(3);
         let token = lock.acquire("ada", lease, Duration::ZERO).await.unwrap().token;
         let mut lost = paxos::HandoverChange::default();
         lost.next.writes = crate::SessionToken::of_write(7, 7);
@@ -385,7 +391,8 @@ mod tests {
     #[tokio::test]
     async fn a_suspend_of_the_host_uses_up_the_lease() {
         let node = Node::builder().start().await.unwrap();
-        let (lock, lease) = (node.lock("l"), Duration::from_secs(600));
+        let lock = node.lock("l");
+        let lease = Duration::from_secs(600);
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
         let after_suspend = |suspend| {
             let holder = Holder::of(HostRenewer(node.data().clone()));
@@ -403,7 +410,8 @@ mod tests {
     #[tokio::test]
     async fn the_next_waiter_gets_the_lock_after_the_guard_is_dropped() {
         let node = Node::builder().start().await.unwrap();
-        let (lock, lease) = (node.lock("l"), Duration::from_millis(200));
+        let lock = node.lock("l");
+        let lease = Duration::from_millis(200);
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
         drop(lock.keep(&grant, lease));
         let bob = lock.acquire("bob", lease, Duration::from_secs(60)).await.unwrap();

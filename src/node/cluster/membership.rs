@@ -285,7 +285,8 @@ impl Members {
         if self.node.inner.replica.read().membership().is_written_off() {
             tracing::warn!("this node was evicted or expired while it could not be reached; it joins again");
         }
-        let (addresses, api) = (self.node.addresses(), api.0());
+        let addresses = self.node.addresses();
+        let api = api.0();
         let written = self.node.inner.with_replica(|replica, now| replica.announce_self(&addresses, &api, now));
         if let Ok(Err(error)) = written {
             tracing::error!(%error, "this node's member document could not be written");

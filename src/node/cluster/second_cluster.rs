@@ -147,7 +147,8 @@ async fn receive_claims(
     young_until: Instant,
     store_dir: Option<PathBuf>,
 ) {
-    let (node, inner) = (&members.node, &members.node.inner);
+    let node = &members.node;
+    let inner = &members.node.inner;
     loop {
         let is_foreign = |(claim, _): &(Claim, IpAddr)| {
             let replica = inner.replica.read();

@@ -108,7 +108,8 @@ impl Advisor {
     /// Trains a model on all stored decisions, and activates it on all nodes.
     pub async fn train(&self, by: &str, durability: Durability) -> Result<(AdvisorModel, Receipt), AdvisorError> {
         let _alone = self.node.state.training.0.try_lock().map_err(|_| AdvisorError::Busy)?;
-        let (advisor, by) = (self.clone(), by.to_owned());
+        let advisor = self.clone();
+        let by = by.to_owned();
         let trained = tokio::task::spawn_blocking(move || advisor.trained(&by, advisor.decisions().1))
             .await
             .map_err(|_| AdvisorError::Lost)?;
@@ -118,7 +119,8 @@ impl Advisor {
     /// Trains again if there is a model, and the decisions have changed since its training.
     async fn retrain(&self) -> Result<(), AdvisorError> {
         let Some(old) = self.model() else { return Ok(()) };
-        let (advisor, learned) = (self.clone(), (old.model.origin().decisions, old.model.origin().until_ms));
+        let advisor = self.clone();
+        let learned = (old.model.origin().decisions, old.model.origin().until_ms);
         let train_if_due = move || {
             let (_, recorded) = advisor.decisions();
             let present = (recorded.len(), recorded.first().map_or(0, |latest| latest.at_ms));
@@ -161,7 +163,8 @@ impl Advisor {
             Advice::Abstain(why) => (None, Some(why.to_string())),
         };
         let confidence = explanation.confidence;
-        let (version, explanation) = (trained_model.version, explanation.into());
+        let version = trained_model.version;
+        let explanation = explanation.into();
         Ok(AdvisorExplanation { advice, confidence, abstains, version, explanation, case })
     }
 
@@ -213,7 +216,8 @@ impl Advisor {
 
     /// Returns the number of stored decisions, and a list of the latest [`DECISIONS_MAX`] decisions.
     fn decisions(&self) -> (usize, Vec<Recorded>) {
-        let (mut count, mut kept) = (0, Vec::new());
+        let mut count = 0;
+        let mut kept = Vec::new();
         let documents = self.node.documents(COLLECTION, None).take(DOCUMENTS_MAX);
         for recorded in documents.filter_map(|(_, resolved)| self.recorded(&resolved.view.fields)) {
             count += 1;
@@ -231,7 +235,8 @@ impl Advisor {
         if fields.get("how").is_some_and(|how| how == OUTCOME) {
             return None;
         }
-        let (document, field) = (fields.get("document")?.as_str()?, fields.get("field")?.as_str()?);
+        let document = fields.get("document")?.as_str()?;
+        let field = fields.get("field")?.as_str()?;
         let collection = collection_of(document);
         let detector = self.node.inner.replica.read().schemas().detector(collection);
         let unprepared = Prepared::default();

@@ -189,7 +189,9 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
 
     /// Finds documents by their values, and returns them with their ids. Without a limit, it returns all that match.
     pub async fn find(&self, query: impl Into<Query>) -> Result<Vec<(String, T)>, CollectionError> {
-        let (mut query, mut found, mut after) = (query.into(), Vec::new(), None);
+        let mut query = query.into();
+        let mut found = Vec::new();
+        let mut after = None;
         if query.count_by.is_some() {
             return Err(FindError::Combination("`find` returns documents: count with `count_by` instead").into());
         }

@@ -110,9 +110,11 @@ impl DataNode {
 }
 
 fn of_schema(node: &DataNode, turn: &Turn, collection: &str, schema: Schema) -> Result<SchemaEffect, FindError> {
-    let (active, schema) = (node.schema_of(collection), builtin::in_force(collection, schema));
+    let active = node.schema_of(collection);
+    let schema = builtin::in_force(collection, schema);
     let all = node.look(|replica| replica.state().collections().find(|(name, _)| *name == collection).map(|it| it.1));
-    let (all, mut findings) = (all.unwrap_or(0), Vec::new());
+    let all = all.unwrap_or(0);
+    let mut findings = Vec::new();
     let deleted = deleted(node, turn, collection, &active, &schema)?;
     if deleted.count > 0 {
         let ttl_ms = schema.fields.values().filter_map(|field| field.ttl_ms).max().unwrap_or(0);
@@ -135,8 +137,10 @@ fn of_schema(node: &DataNode, turn: &Turn, collection: &str, schema: Schema) -> 
     };
     let within = schema.rules.iter().filter(is_within).filter(|rule| is_new(rule) || !schema.has_shape_of(&active));
     let across = schema.rules.iter().filter(|rule| !is_within(rule) && is_new(rule));
-    let (within, across) = (with(within.cloned().collect()), with(across.cloned().collect()));
-    let (mut broken, mut progress) = (Affected::default(), Progress::new());
+    let within = with(within.cloned().collect());
+    let across = with(across.cloned().collect());
+    let mut broken = Affected::default();
+    let mut progress = Progress::new();
     check_across(node, turn, collection, across, &mut broken)?;
     check_within(node, turn, collection, within, &mut broken, &mut progress)?;
     if broken.count > 0 {
@@ -158,14 +162,19 @@ fn deleted(
     active: &Schema,
     new: &Schema,
 ) -> Result<Affected, FindError> {
-    let (mut deleted, mut after) = (Affected::default(), None::<Arc<str>>);
-    let (old, new, prefix) = (times_to_live(active), times_to_live(new), format!("{collection}/"));
+    let mut deleted = Affected::default();
+    let mut after = None::<Arc<str>>;
+    let old = times_to_live(active);
+    let new = times_to_live(new);
+    let prefix = format!("{collection}/");
     if new.is_empty() || new == old {
         return Ok(deleted);
     }
     loop {
         turn.check()?;
-        let (now, replica, from) = (node.now(), node.inner.replica.read(), after.take());
+        let now = node.now();
+        let replica = node.inner.replica.read();
+        let from = after.take();
         for (name, document) in replica.state().visible(&prefix, from.as_deref()).take(AGES_AT_ONCE) {
             let expires = |by: &[(&str, u64)], within_ms| expires_within(&replica, document, by, within_ms, now);
             if [0, SOON_MS].into_iter().any(|ms| expires(&new, ms) && !expires(&old, ms)) {
@@ -204,21 +213,24 @@ fn check_within(
     if schema.rules.is_empty() {
         return Ok(());
     }
-    let (new, active) =
-        (Trial::new(collection, schema), Trial::new(collection, Schema::clone(&node.schema_of(collection))));
+    let new = Trial::new(collection, schema);
+    let active = Trial::new(collection, Schema::clone(&node.schema_of(collection)));
     for (id, resolved) in node.documents(collection, None) {
         turn.check()?;
         if progress.must_end() {
             break;
         }
-        let (name, spent, fields) = (format!("{collection}/{id}"), Spent::default(), written(resolved.view));
+        let name = format!("{collection}/{id}");
+        let spent = Spent::default();
+        let fields = written(resolved.view);
         let mut found = new.broken(&name, fields.clone(), &spent);
         if !found.is_empty() {
             let before = active.broken(&name, fields, &Spent::default());
             found.retain(|conflict| before.iter().all(|old| old.id != conflict.id));
         }
         found.first().into_iter().for_each(|conflict| broken.add(|| violation(conflict)));
-        (progress.steps, progress.checked) = (progress.steps + spent.work(), progress.checked + 1);
+        progress.steps = progress.steps + spent.work();
+        progress.checked = progress.checked + 1;
     }
     Ok(())
 }
@@ -234,7 +246,8 @@ fn check_across(
         return Ok(());
     }
     let detector = Arc::new(ConflictDetector::of(&Arc::new(schema.clone())));
-    let (mut check, trial) = (RuleCheck::new([(collection.into(), detector)].into()), Trial::new(collection, schema));
+    let mut check = RuleCheck::new([(collection.into(), detector)].into());
+    let trial = Trial::new(collection, schema);
     for read in Vec::from_iter(check.collections().map(str::to_owned)) {
         for (id, resolved) in node.documents(&read, None) {
             turn.check()?;
@@ -260,7 +273,8 @@ fn written(DocumentView { mut fields, defaulted, .. }: DocumentView) -> Map<Stri
 }
 
 fn violation(Conflict { document, rule, cause, .. }: &Conflict) -> String {
-    let (rule, cause) = (rule.as_deref().unwrap_or_default(), cause.as_deref().unwrap_or_default());
+    let rule = rule.as_deref().unwrap_or_default();
+    let cause = cause.as_deref().unwrap_or_default();
     format!("{document} breaks `{rule}` ({})", shortened(cause))
 }
 
@@ -272,7 +286,9 @@ fn shortened(text: &str) -> String {
 /// The reasons to refuse a policy.
 fn of_policy(node: &DataNode, turn: &Turn, name: &str, policy: Policy) -> Result<Vec<String>, FindError> {
     let policies = node.conflicts().policies_with(name, policy);
-    let (mut changed, mut progress, mut after) = (Affected::default(), Progress::new(), None::<Arc<str>>);
+    let mut changed = Affected::default();
+    let mut progress = Progress::new();
+    let mut after = None::<Arc<str>>;
     loop {
         turn.check()?;
         let slice = node.inner.replica.read().documents().preview(&policies, after.as_deref());
@@ -282,13 +298,15 @@ fn of_policy(node: &DataNode, turn: &Turn, name: &str, policy: Policy) -> Result
             let field = now.field.as_deref().unwrap_or_default();
             changed.add(|| format!("`{field}` of {} from {} to {}", now.document, shown(now), shown(then)));
         }
-        (progress.steps, progress.checked) = (progress.steps + slice.steps, progress.checked + slice.conflicts as u64);
+        progress.steps = progress.steps + slice.steps;
+        progress.checked = progress.checked + slice.conflicts as u64;
         after = slice.last;
         if after.is_none() || progress.must_end() {
             break;
         }
     }
-    let (Affected { count, examples }, first) = (changed, if progress.is_partial { "the first " } else { "" });
+    let Affected { count, examples } = changed;
+    let first = if progress.is_partial { "the first " } else { "" };
     let many = (count > FEW).then(|| {
         format!(
             "{count} of {first}{} conflicts would show another value, begin to wait, or be escalated: {}",

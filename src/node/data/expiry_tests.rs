@@ -91,7 +91,8 @@ async fn run_rounds_until(node: &Node, cleanup: &mut Cleanup, later_ms: u64, is_
 
 async fn run_rounds(node: &Node, cleanup: &mut Cleanup, later_ms: u64) {
     let is_settled = |replica: &Replica| {
-        let (membership, state) = (replica.membership(), replica.state());
+        let membership = replica.membership();
+        let state = replica.state();
         let has_all = membership.cleanup_clock().covers_all(state.clock());
         membership.synced(node.data().now()).is_some() && (has_all || !membership.has_quorum())
     };
@@ -282,7 +283,8 @@ async fn the_removal_of_an_element_or_a_key_is_a_renewal() {
 /// The rounds of the cleanup wait for the clean-up clock, and for the voters to count a member as away.
 fn builder() -> Builder {
     let mut builder = Node::builder();
-    (builder.limits.collect_ms, builder.limits.away_ms) = (20, 2_000);
+    builder.limits.collect_ms = 20;
+    builder.limits.away_ms = 2_000;
     builder
 }
 
@@ -323,7 +325,8 @@ async fn a_lost_edit_is_freed_after_seven_days_and_watches_report_one_deletion()
     let changes = oak.watch("c/", None).unwrap();
     heal([&oak, &elm]).await;
     let versions = async || oak.history().versions(&address("c/a"), None, 10).await.unwrap().items.len();
-    let (before, mut cleanup) = (versions().await, Cleanup::default());
+    let before = versions().await;
+    let mut cleanup = Cleanup::default();
     run_rounds(&oak, &mut cleanup, 167 * HOUR_MS).await;
     assert_eq!(oak.data().inner.replica.read().conflicts().of("c/a").len(), 1);
     let is_freed = |replica: &Replica| replica.state().document("c/a").is_none_or(|it| it.live_cells().count() == 0);
@@ -405,7 +408,9 @@ async fn the_copies_of_removed_shares_wait_for_an_absent_member_and_are_freed_si
         |name| oak.data().inner.replica.read().state().document(name).unwrap().cells_of("n").any(|it| it.has_value());
     let etag = || oak.read(&address("c/b")).unwrap().document.unwrap().etag;
     let versions = async || oak.history().versions(&address("c/b"), None, 10).await.unwrap().items.len();
-    let (tag, before, changes) = (etag(), versions().await, oak.watch("c/b", None).unwrap());
+    let tag = etag();
+    let before = versions().await;
+    let changes = oak.watch("c/b", None).unwrap();
     let mut cleanup = Cleanup::default();
     for hours in [0, 2] {
         run_rounds(&oak, &mut cleanup, hours * HOUR_MS).await;

@@ -88,12 +88,14 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     async fn write_all(&mut self, here: &Fields, wanted: &Fields, part_bytes: usize) -> Result<(), ImportError> {
-        let (node, address) = (self.node, self.address);
+        let node = self.node;
+        let address = self.address;
         let schema = node.schemas().get(address.collection()).0;
         let slow = block_in_place(|| slow_fields(&schema, &self.known, wanted));
         // Only `write_back` protects the fields of a running VM, of a worker and of a revoked token.
         let is_protected = Property::OwnFields.holds_for(address.collection());
-        let (mut edits, mut whole_writes) = (differences(&schema, here, wanted), 0);
+        let mut edits = differences(&schema, here, wanted);
+        let mut whole_writes = 0;
         while let Some(mut part) = block_in_place(|| take_part(address, &mut edits, part_bytes)) {
             part.retain(|edit| !self.stays.contains(edit.field()));
             let is_slow = is_protected || part.iter().any(|edit| slow.contains(edit.field()));
@@ -197,7 +199,8 @@ fn differences<'a>(schema: &'a Schema, here: &'a Fields, wanted: &'a Fields) -> 
 
 /// Returns `None` after the last part.
 fn take_part(address: &Address, edits: &mut Edits<'_>, part_bytes: usize) -> Option<Vec<Edit>> {
-    let (mut part, mut bytes) = (Vec::new(), 0);
+    let mut part = Vec::new();
+    let mut bytes = 0;
     while bytes < part_bytes {
         let Some(edit) = edits.next() else { break };
         bytes += EDIT_BYTES + address.as_str().len() + edit.field().len();
@@ -251,7 +254,8 @@ mod tests {
         let old = json!({ "aging": keys(9, 1), "map": keys(40_001, 1), "set": Vec::from_iter(0..15_000), "gone": 1 });
         let new = json!({ "aging": keys(9, 2), "map": keys(40_000, 2), "set": Vec::from_iter(1..42_000) });
         put(&node, "c/big", old).await;
-        let (from, wanted) = (now(&node), new.as_object().unwrap());
+        let from = now(&node);
+        let wanted = new.as_object().unwrap();
         assert_eq!(node.import(&address, wanted.clone()).await, Ok(Vec::new()));
         let at = now(&node);
         put(&node, "c/big", json!({ "aging": keys(9, 3), "map": keys(40_000, 3), "set": Vec::from_iter(0..15_000) }))
@@ -260,7 +264,8 @@ mod tests {
         assert_eq!(node.history().restore(&request).await.unwrap().left_alone_count, 0);
         assert!(differing(wanted, &fields_here(node.data(), &address)).is_empty());
 
-        let (mut versions, mut count) = (node.history().replay("c/", &from.parse().unwrap()).await.unwrap().0, 0);
+        let mut versions = node.history().replay("c/", &from.parse().unwrap()).await.unwrap().0;
+        let mut count = 0;
         while let Some(version) = versions.next().await {
             let fields = version.unwrap().document.unwrap().view.fields;
             assert!(fields["map"].as_object().unwrap().len() >= 40_000);
@@ -297,8 +302,11 @@ mod tests {
     #[test]
     fn the_parts_contain_each_difference_once() {
         let fields = |len| Map::from_iter([("map".to_owned(), Json::Object(keys(len, 1)))]);
-        let (schema, here, wanted) = (Schema::default(), fields(10_000), fields(70_000));
-        let (address, mut edits) = ("c/big".parse().unwrap(), differences(&schema, &here, &wanted));
+        let schema = Schema::default();
+        let here = fields(10_000);
+        let wanted = fields(70_000);
+        let address = "c/big".parse().unwrap();
+        let mut edits = differences(&schema, &here, &wanted);
         let lens: Vec<_> =
             std::iter::from_fn(|| take_part(&address, &mut edits, PART_BYTES)).map(|part| part.len()).collect();
         assert_eq!((lens.len(), lens.iter().sum::<usize>()), (3, 60_000));
@@ -308,7 +316,8 @@ mod tests {
     async fn a_part_of_a_restore_does_not_replace_a_newer_write() {
         let node = Node::builder().start().await.unwrap();
         let address: Address = "c/a".parse().unwrap();
-        let (stays, known) = (BTreeSet::new(), Document::default());
+        let stays = BTreeSet::new();
+        let known = Document::default();
         let mut writer =
             Writer { node: node.data(), address: &address, stays, known, is_guarded: true, has_written: false };
         let part = [Edit::Set { field: "v".to_owned(), value: json!("past") }];

@@ -46,7 +46,9 @@ pub(crate) fn refuse_frozen(
             WriteBody::MergePatch(_) | WriteBody::Delete => true,
         };
         if touches && !settles(&conflict.id) {
-            let (address, field, id) = (write.address.clone(), register.to_owned(), conflict.id.clone());
+            let address = write.address.clone();
+            let field = register.to_owned();
+            let id = conflict.id.clone();
             return Err(WriteError::Frozen { index, address, field, id });
         }
     }
@@ -138,7 +140,8 @@ enum Source<'a> {
 
 impl<'a> Before<'a> {
     pub fn here(replica: &'a Replica, address: &'a Address, now: Now) -> Self {
-        let (name, schema) = (address.as_str(), replica.schemas().of(address.collection()).0);
+        let name = address.as_str();
+        let schema = replica.schemas().of(address.collection()).0;
         Self { exists: replica.state().is_visible(name), schema, source: Source::Here(replica, name, now) }
     }
 

@@ -130,7 +130,8 @@ impl DataNode {
         let Some(document) = replica.state().document(name).filter(|document| is_cold(document, replica_table)) else {
             return;
         };
-        let (document, replica_table) = (document.clone(), replica_table.clone());
+        let document = document.clone();
+        let replica_table = replica_table.clone();
         drop(replica);
         block_in_place(|| load(&document, &replica_table));
     }
@@ -194,10 +195,12 @@ impl DataNode {
         after: Option<&str>,
     ) -> impl Iterator<Item = (String, ResolvedDocument)> {
         const PAGE: usize = 256;
-        let (mut after, mut is_over) = (after.map(str::to_owned), false);
+        let mut after = after.map(str::to_owned);
+        let mut is_over = false;
         let pages = std::iter::from_fn(move || {
             let (items, next) = (!is_over).then(|| self.list(collection, "", after.as_deref(), PAGE))?.ok()?;
-            (is_over, after) = (next.is_none(), next);
+            is_over = next.is_none();
+            after = next;
             Some(items)
         });
         pages.flatten()
@@ -261,11 +264,13 @@ impl DataNode {
 /// Passes the result of [`Node::read`] to `then`, without the replica's lock. If the document is large, another
 /// thread takes over the tasks of this thread until `then` returns.
 pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) -> R) -> Result<R, Broken> {
-    let (name, now) = (address.as_str(), node.now());
+    let name = address.as_str();
+    let now = node.now();
     let replica = node.inner.replica.read_intact()?;
     let stored = replica.state().document(name);
     if let Some(copied) = stored.and_then(|document| copy_if_large(&replica, name, document)) {
-        let (has_removed_pages, stable) = (copied.document.has_removed_pages(), node.inner.stable.read().clone());
+        let has_removed_pages = copied.document.has_removed_pages();
+        let stable = node.inner.stable.read().clone();
         let mut token = replica.sessions().token_of(stored.filter(|_| has_removed_pages), &stable);
         drop(replica);
         return block_in_place(|| {

@@ -97,7 +97,8 @@ fn check_definition(node: &DataNode, address: &Address, write: Plain<'_>, owner:
 fn check_policy(node: &DataNode, name: &str, policy: &Policy) -> Result<(), DefinitionError> {
     let expressions = policy.rules.iter().flat_map(|rule| rule.when.iter().chain(&rule.settings.expr));
     schemas::check_expressions(expressions).map_err(|cause| Unusable(format!("is too large: {cause}")))?;
-    let (rules, beside) = (policy.rules.len(), node.conflicts().rules_beside(name));
+    let rules = policy.rules.len();
+    let beside = node.conflicts().rules_beside(name);
     if rules + beside <= ENFORCED_MAX {
         return Ok(());
     }
@@ -239,7 +240,8 @@ mod tests {
     async fn an_update_an_undo_and_a_restore_leave_a_reserved_document_alone() {
         let node = Node::builder().start().await.unwrap();
         for collection in ["capacity", "replicas"] {
-            let (name, typed) = (format!("{collection}/a"), node.collection::<Json>(collection).unwrap());
+            let name = format!("{collection}/a");
+            let typed = node.collection::<Json>(collection).unwrap();
             let set = |value| {
                 node.data().write_as_owner(vec![write(&name, WriteBody::Put(fields(value)))], Durability::Local)
             };

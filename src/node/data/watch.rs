@@ -212,7 +212,8 @@ pub fn watch_any(
     is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
 ) -> Result<BoxStream<'static, ()>, WatchError> {
     let names = NamePattern::new(prefix);
-    let (open, mut count) = (Open::new(node, names.start(), Wants::Documents)?, node.inner.ring.count());
+    let open = Open::new(node, names.start(), Wants::Documents)?;
+    let mut count = node.inner.ring.count();
     let is_wanted = move |name: &str| names.matches(name) && is_wanted(name);
     let changes = async_stream::stream! {
         while open.0.supervisor().check().is_ok() {

@@ -34,7 +34,8 @@ impl Agents {
     /// Adds the agent to the task. The agent must write something before its heartbeat expires. Every write counts as a
     /// heartbeat.
     pub async fn join(&self, agent: &str, role: Option<&str>) -> Result<Receipt, AgentError> {
-        let (address, now_ms) = (address(&self.task, agent)?, self.node.wall_ms());
+        let address = address(&self.task, agent)?;
+        let now_ms = self.node.wall_ms();
         let beat = Heartbeat::new(&self.node, Presence::AGENT, &address);
         let change = |_| {
             let others = self.list()?.iter().filter(|other| other.agent != agent).count();
@@ -45,7 +46,8 @@ impl Agents {
 
     /// Changes the state and data of an agent. An empty change is only a heartbeat.
     pub async fn change(&self, agent: &str, change: &AgentChange) -> Result<Receipt, AgentError> {
-        let (address, now_ms) = (address(&self.task, agent)?, self.node.wall_ms());
+        let address = address(&self.task, agent)?;
+        let now_ms = self.node.wall_ms();
         let beat = Heartbeat::new(&self.node, Presence::AGENT, &address);
         self.edit(agent, |now| Ok(beat.count(agents::change(now, change, now_ms)?))).await
     }
@@ -101,7 +103,8 @@ impl Agents {
     }
 
     fn read(&self, agent: &str, resolved: &ResolvedDocument) -> Agent {
-        let (fields, presence) = (&resolved.view.fields, Presence::AGENT);
+        let fields = &resolved.view.fields;
+        let presence = Presence::AGENT;
         let contact =
             address(&self.task, agent).ok().and_then(|address| self.node.state.tables.contacts.last(&address));
         let mut agent = Agent::of(&self.task, agent, fields, resolved.is_current(presence.heartbeat));

@@ -178,7 +178,8 @@ impl Tasks {
     /// Waits until one of these tasks is done, failed or cancelled, and returns the ids of all that are. It also waits
     /// for a task that has not reached this node. The result is empty if the node stops.
     pub async fn finished(&self, ids: &BTreeSet<String>) -> Result<Vec<String>, WatchError> {
-        let (node, prefix) = (&self.0.host, format!("{}/", tasks::COLLECTION));
+        let node = &self.0.host;
+        let prefix = format!("{}/", tasks::COLLECTION);
         let watch = Open::new(node, &prefix, Wants::Documents)?;
         loop {
             let mut position = node.changes();

@@ -72,7 +72,8 @@ struct Hosts<'a> {
 
 impl<'a> Hosts<'a> {
     fn of(node: &'a DataNode) -> Self {
-        let (replica, mut unreachable) = (node.inner.replica.read(), BTreeMap::new());
+        let replica = node.inner.replica.read();
+        let mut unreachable = BTreeMap::new();
         // The worker of a host has the name of its node. A reinstalled host can be two members for a while.
         for (id, member) in replica.members().current() {
             *unreachable.entry(member.name.clone()).or_insert(true) &= replica.membership().unreachable().contains(id);
@@ -82,7 +83,8 @@ impl<'a> Hosts<'a> {
 
     fn status(&mut self, vm: vms::Vm) -> Vm {
         // With manual failover, a person may report the stop once the supervisor is silent, even within a long lease.
-        let (is_manual, workers) = (!vm.failover.is_auto(), Workers::of(self.node));
+        let is_manual = !vm.failover.is_auto();
+        let workers = Workers::of(self.node);
         let is_silent = |host: &String| {
             is_manual && vm.supervised_on.contains(host) && workers.get(host).is_ok_and(|worker| !worker.alive)
         };
@@ -120,7 +122,8 @@ impl<'a> Hosts<'a> {
 
 /// Converts a VM to its API form.
 fn status_of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>, unconfirmed: BTreeMap<String, Option<u64>>) -> Vm {
-    let (split, is_expired) = (vm.running_on.len() - unconfirmed.len() > 1, vm.is_expired());
+    let split = vm.running_on.len() - unconfirmed.len() > 1;
+    let is_expired = vm.is_expired();
     let vms::Vm { id, power, host, migration, size, disks, network, snapshots, hidden_snapshots, pinned_to, .. } = vm;
     let vms::Vm { restarts, running_on, running_under, supervised_on, keep_stopped, failover, lease, stale, .. } = vm;
     let power = match power {

@@ -31,7 +31,8 @@ impl Vms {
 
     /// Creates a VM that no host runs yet. This needs no quorum, unless its failover is manual.
     pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, VmError> {
-        let (fields, is_manual) = (vms::fields_of(spec)?, spec.failover == FailoverMode::Manual);
+        let fields = vms::fields_of(spec)?;
+        let is_manual = spec.failover == FailoverMode::Manual;
         if is_manual {
             self.0.check_quorum()?;
         }
@@ -262,7 +263,8 @@ mod tests {
     #[tokio::test]
     async fn a_member_that_does_not_vote_follows_the_end_and_the_renewal_of_a_lease() {
         let cluster = TestCluster::start_with(2, |index, builder| builder.vote(index == 0)).await.unwrap();
-        let (voter, other) = (cluster.nodes()[0].vms(), cluster.nodes()[1].vms());
+        let voter = cluster.nodes()[0].vms();
+        let other = cluster.nodes()[1].vms();
         voter.create("db", &manual()).await.unwrap();
         let run = supervise(&voter, "ash", Duration::from_secs(2)).await.unwrap();
         until(&other, Vm::is_expired).await;
@@ -281,7 +283,8 @@ mod tests {
     #[tokio::test]
     async fn a_supervisor_knows_of_manual_failover_before_its_first_renewal() {
         let cluster = TestCluster::start_with(2, |index, builder| builder.vote(index == 0)).await.unwrap();
-        let (host, vms) = (&cluster.nodes()[1], cluster.nodes()[1].vms());
+        let host = &cluster.nodes()[1];
+        let vms = cluster.nodes()[1].vms();
         vms.create("db", &manual()).await.unwrap();
         let run = supervise(&vms, "ash", LEASE).await.unwrap();
         let cut = cluster.partition(&[&[host]]);
@@ -298,7 +301,8 @@ mod tests {
         let node = Node::builder().start().await.unwrap();
         node.vms().create("7", &VmSpec { cpus: 1, memory_mb: 1, ..VmSpec::default() }).await.unwrap();
         let turn = node.data().state.drafting.turn(0, 0, false).await.unwrap();
-        let (other, delete) = (node.clone(), DocumentWrite::new(address("7").unwrap(), WriteBody::Delete));
+        let other = node.clone();
+        let delete = DocumentWrite::new(address("7").unwrap(), WriteBody::Delete);
         let deletion = tokio::spawn(async move { other.write(vec![delete], Durability::Memory).await });
         tokio::task::yield_now().await;
         node.vms().run("7", "ash", LONG, Duration::ZERO).await.unwrap();
@@ -312,7 +316,8 @@ mod tests {
     #[tokio::test]
     async fn a_vm_needs_free_capacity_and_releases_it_when_it_stops() {
         let node = Node::builder().start().await.unwrap();
-        let (vms, capacity) = (node.vms(), node.capacity());
+        let vms = node.vms();
+        let capacity = node.capacity();
         capacity.set_limits("ash", &[("memory_mb", 600)].into_iter().collect()).await.unwrap();
         for (id, memory_mb) in [("7", 512), ("8", 100)] {
             vms.create(id, &VmSpec { cpus: 1, memory_mb, ..VmSpec::default() }).await.unwrap();
@@ -338,7 +343,9 @@ mod tests {
     #[tokio::test]
     async fn a_vm_that_ran_before_the_capacity_was_set_counts_until_it_stops() {
         let node = Node::builder().start().await.unwrap();
-        let (vms, capacity, lease) = (node.vms(), node.capacity(), Duration::from_secs(600));
+        let vms = node.vms();
+        let capacity = node.capacity();
+        let lease = Duration::from_secs(600);
         for (id, cpus) in [("old", 6), ("large", 3), ("small", 2)] {
             vms.create(id, &VmSpec { cpus, memory_mb: 1, ..VmSpec::default() }).await.unwrap();
         }

@@ -70,7 +70,8 @@ impl Workers {
     /// Registers a worker with the capacity and labels in `spec`. The worker accepts work unless it is draining. It
     /// must send each heartbeat before the previous heartbeat expires.
     pub async fn register(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkerError> {
-        let (address, now_ms) = (address(id)?, self.node.wall_ms());
+        let address = address(id)?;
+        let now_ms = self.node.wall_ms();
         // A wrong `spec` must remove nothing.
         update(None, spec)?;
         free_name(&self.node, id, true).await?;
@@ -108,7 +109,8 @@ impl Workers {
     /// Records a heartbeat. Only the first one after a silence needs a write. If the worker lists its running tasks,
     /// this also updates the counters of started and finished tasks, and waits for the disk.
     pub async fn heartbeat(&self, id: &str, running: Option<&BTreeSet<String>>) -> Result<Receipt, WorkerError> {
-        let (address, now_ms) = (address(id)?, self.node.wall_ms());
+        let address = address(id)?;
+        let now_ms = self.node.wall_ms();
         let beat = Heartbeat::new(&self.node, Presence::WORKER, &address);
         if running.is_some() {
             return self.edit(id, |worker| Ok(beat.count(heartbeat(worker, running, now_ms)?))).await;
@@ -182,7 +184,8 @@ impl Workers {
         let stale = !self
             .node
             .look(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(self.node.now()));
-        let (mut names, mut tasks) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut tasks = BTreeSet::new();
         for (name, resolved) in self.node.documents(COLLECTION, None) {
             let worker = self.worker(&name, &resolved);
             if name == id || worker.hosts().any(|host| host == id) {
@@ -225,7 +228,8 @@ impl Workers {
     /// Reads a worker, with its claims, its limits and the drain of its host. Like `with_metrics`, this locks the
     /// replica.
     fn with_claims(&self, id: &str, resolved: &ResolvedDocument) -> Worker {
-        let (mut worker, claimed) = (self.worker(id, resolved), self.claimed_by(id));
+        let mut worker = self.worker(id, resolved);
+        let claimed = self.claimed_by(id);
         // With a long lease, minutes can pass between two requests of a busy worker.
         worker.alive |= worker.automatic && !claimed.is_empty();
         worker.running_tasks.extend(claimed);
@@ -267,7 +271,8 @@ impl Workers {
         limit: usize,
     ) -> Result<(Vec<Worker>, Option<String>), WorkerError> {
         Ok(self.node.if_intact(|| {
-            let (mut found, mut last) = (Vec::new(), after.map(str::to_owned));
+            let mut found = Vec::new();
+            let mut last = after.map(str::to_owned);
             for (scanned, (id, resolved)) in self.node.documents(COLLECTION, after).enumerate() {
                 let worker = self.with_claims(&id, &resolved);
                 let is_wanted = filter.wants(&worker) && !self.has_expired(&worker);
@@ -322,7 +327,8 @@ impl Workers {
 
     /// The resources that VMs and other reservations use on each worker.
     fn taken(&self) -> BTreeMap<String, Resources> {
-        let (vms, mut taken) = (Vms::of(&self.node), BTreeMap::<String, Resources>::new());
+        let vms = Vms::of(&self.node);
+        let mut taken = BTreeMap::<String, Resources>::new();
         for (id, resolved) in self.node.documents(vms::COLLECTION, None).take(SCANNED_MAX) {
             let vm = vms.0.vm(&id, &resolved.view.fields, resolved.stale);
             if let (true, Some(host), Some(size)) = (vm.is_held(), vm.host, vm.size) {

@@ -19,7 +19,8 @@ fn assert_dropped<T>(outcome: Result<T, impl ToString>) {
 }
 
 async fn check_restart_after_drop() {
-    let (dir, mut address) = (tempfile::tempdir().unwrap(), "127.0.0.1:0".to_owned());
+    let dir = tempfile::tempdir().unwrap();
+    let mut address = "127.0.0.1:0".to_owned();
     // The handles of earlier nodes must hold neither the directory nor the port.
     let mut handles = Vec::new();
     for round in 0..3 {
@@ -64,8 +65,11 @@ async fn the_tasks_and_threads_of_a_dropped_node_end() {
 #[tokio::test]
 async fn nobody_keeps_waiting_for_a_dropped_node() {
     let node = Node::builder().start().await.unwrap();
-    let (notes, lock, queue) = (node.collection::<Json>("notes").unwrap(), node.lock("l"), node.queue("q"));
-    let (cluster, lease) = (node.cluster(), Duration::from_secs(3));
+    let notes = node.collection::<Json>("notes").unwrap();
+    let lock = node.lock("l");
+    let queue = node.queue("q");
+    let cluster = node.cluster();
+    let lease = Duration::from_secs(3);
     let mut guard = lock.keep(&lock.acquire("ada", lease, Duration::ZERO).await.unwrap(), lease);
     let mut watch = node.watch("other/", None).unwrap();
     let filtered = node.watch_where("other", Filter::parse("v == 2").unwrap(), None).unwrap();

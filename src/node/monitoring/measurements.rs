@@ -118,7 +118,8 @@ fn worker_metrics(monitor: &Monitor) -> impl Iterator<Item = Metric> {
 
 fn engine_metrics(monitor: &Monitor) -> Vec<Metric> {
     let replica = monitor.node.inner.replica.read();
-    let (counts, state) = (replica.state().counts(), replica.state());
+    let counts = replica.state().counts();
+    let state = replica.state();
     let keys = crate::data::idempotency::count(&replica);
     let clients = repeats::count(&replica);
     let records =
@@ -282,7 +283,8 @@ fn resolutions() -> impl Iterator<Item = (&'static str, &'static str)> {
 
 /// Counts the quorum requests that this node has made since it started.
 fn ballot_metrics(replica: &Replica) -> Vec<Metric> {
-    let (consensus, statistics) = (replica.ballots(), replica.ballots().statistics());
+    let consensus = replica.ballots();
+    let statistics = replica.ballots().statistics();
     let outcome = |outcome: &str, count: u64| {
         let help = "Ballots that this node started, by result";
         labelled(counter("folkmoot_ballots_total", help, count), [("outcome", outcome)])

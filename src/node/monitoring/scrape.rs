@@ -33,7 +33,8 @@ impl Scrape {
 fn parse_labels(mut text: &str) -> Option<BTreeMap<&str, String>> {
     let mut labels = BTreeMap::new();
     while let Some((key, rest)) = text.split_once("=\"") {
-        let (mut rest, mut value) = (rest.chars(), String::new());
+        let mut rest = rest.chars();
+        let mut value = String::new();
         loop {
             value.push(match rest.next()? {
                 '"' => break,

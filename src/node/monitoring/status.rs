@@ -25,8 +25,11 @@ impl Cluster {
         // The evaluation takes the replica's lock, so it must run before this function takes the lock.
         let alerts = Alerts::of(&self.monitor).firing();
         let replica = self.monitor.node.inner.replica.read();
-        let (state, digests, counts) = (replica.state(), replica.state().digests(), replica.state().counts());
-        let (own, now) = (replica.own_seq(), self.monitor.node.now());
+        let state = replica.state();
+        let digests = replica.state().digests();
+        let counts = replica.state().counts();
+        let own = replica.own_seq();
+        let now = self.monitor.node.now();
         let listed = BTreeSet::from_iter(replica.members().listed().chain([replica.id().node]));
         let members = listed.iter().filter_map(|id| replica.members().get_key_value(id)).map(|(id, member)| {
             let is_self = *id == self.monitor.node.id();

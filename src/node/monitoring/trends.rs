@@ -46,7 +46,8 @@ pub(crate) async fn sample(monitor: Arc<Monitor>) {
         if monitor.node.lacks_data().is_some() {
             continue;
         }
-        let (clock, now) = (monitor.node.look(|replica| replica.state().clock().clone()), Instant::now());
+        let clock = monitor.node.look(|replica| replica.state().clock().clone());
+        let now = Instant::now();
         let Some((then, before)) = previous.replace((now, clock.clone())) else { continue };
         let write_rate = lacked(&before, &clock, None) as f64 / now.duration_since(then).as_secs_f64();
         let sample = measure(&monitor, write_rate.round() as u64);
@@ -72,7 +73,8 @@ fn measure(monitor: &Monitor, write_rate: u64) -> TrendSample {
 
 /// The most writes that this node or a linked member lacks. The whole table of the lag would cost too much.
 fn largest_lag(replica: &Replica, now: Now) -> u64 {
-    let (state, mut linked) = (replica.state(), Vec::new());
+    let state = replica.state();
+    let mut linked = Vec::new();
     let mut newest = state.clock().clone();
     for (id, peer) in replica.peers().iter() {
         // A member that has been off for a week would hide the lag of all others.

@@ -164,7 +164,9 @@ impl Planner {
     pub fn set_book(&mut self, book: BTreeMap<NodeId, Vec<Multiaddr>>, now: u64) {
         for (id, peer) in &mut self.peers {
             if peer.book.is_some() && !book.contains_key(id) {
-                (peer.book, peer.was_member, peer.seen_at) = (None, true, now);
+                peer.book = None;
+                peer.was_member = true;
+                peer.seen_at = now;
             }
         }
         for (id, addresses) in book {
@@ -488,7 +490,8 @@ impl Planner {
 
     /// The targets that wait for an attempt, each with its time.
     fn waiting(&self) -> impl Iterator<Item = (u64, Target)> {
-        let (dialable, alone) = (self.dialable(), self.is_alone());
+        let dialable = self.dialable();
+        let alone = self.is_alone();
         let peers = self.peers.iter().filter_map(move |(id, peer)| {
             let at = peer.attempts.waits_until()?;
             dialable(id, peer).then_some((at, Target::Peer(*id)))

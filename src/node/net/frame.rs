@@ -103,7 +103,8 @@ impl Encoder {
 
     /// Appends a frame with the messages that were pushed since the previous call.
     pub fn finish(&mut self, wire: &mut Vec<u8>) -> Encoded {
-        let (payload, start) = (std::mem::take(&mut self.payload), wire.len());
+        let payload = std::mem::take(&mut self.payload);
+        let start = wire.len();
         let outcome = self.compressor.compress(&payload);
         if let CompressOutcome::Paid(block) = &outcome {
             let length = (COMPRESSED_HEADER_BYTES + block.len()) as u32;

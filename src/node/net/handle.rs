@@ -93,7 +93,8 @@ impl Handle {
     /// Closes the links with the longest queues until all queues fit into their budget. It adds up the queues only when
     /// the bytes that were queued since the last count could exceed the budget.
     fn keep_budget(&self, added: usize) {
-        let (max, mut total) = (self.shared.config.limits.queues_bytes_max, self.shared.queued_bytes_bound.lock());
+        let max = self.shared.config.limits.queues_bytes_max;
+        let mut total = self.shared.queued_bytes_bound.lock();
         *total += added;
         if *total <= max {
             return;

@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn a_flood_from_one_host_ends_only_its_own_handshakes() {
-        let (mut running, host) = (Handshakes::default(), |n: u8| Some(IpAddr::from([10, 0, 0, n])));
+        let mut running = Handshakes::default();
+        let host = |n: u8| Some(IpAddr::from([10, 0, 0, n]));
         let mut member = running.add(host(1), 100);
         let mut flood: Vec<_> = (0..300).map(|_| running.add(host(2), 100)).collect();
         assert_eq!(running.0.len(), 100);

@@ -97,7 +97,8 @@ pub(super) fn spawn(start: Start, run: Run) -> (Arc<LinkSender>, JoinHandle<()>)
 type Queue = mpsc::UnboundedReceiver<Queued>;
 
 async fn watch_over(start: Start, run: Run, sender: Arc<LinkSender>, queue: Queue) {
-    let (peer, link) = (start.peer, sender.link);
+    let peer = start.peer;
+    let link = sender.link;
     let end = match AssertUnwindSafe(live(start, &run, &sender, queue)).catch_unwind().await {
         Ok(end) => end,
         // Without these reports, the link would count as up, and nobody would dial the peer again.
@@ -195,7 +196,8 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
     let max = run.shared.config.limits.message_bytes_max;
     let mut reader = BufReader::with_capacity(READ_BYTES, reader);
     let mut pieces = Vec::new();
-    let (mut delayed, mut has_dropped) = (Delayed::default(), false);
+    let mut delayed = Delayed::default();
+    let mut has_dropped = false;
     let fate = || run.shared.faults.fate(&run.shared, &peer);
     let on_backlog = || {
         if matches!(fate(), Fate::Delivered(_)) {
@@ -220,7 +222,8 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
             Ok(header) => header,
             Err(error) => return lie(error),
         };
-        let (mut whole, mut scratch) = (Vec::new(), Vec::new());
+        let mut whole = Vec::new();
+        let mut scratch = Vec::new();
         let buffer = match header.kind {
             Kind::Plain | Kind::Compressed => &mut whole,
             Kind::Piece => &mut pieces,
@@ -319,7 +322,8 @@ async fn read_body(
     bytes: usize,
     on_backlog: impl Fn(),
 ) -> std::io::Result<()> {
-    let (bytes, mut since) = (body.len() + bytes, None);
+    let bytes = body.len() + bytes;
+    let mut since = None;
     while body.len() < bytes {
         let arrived = reader.fill_buf().await?;
         let count = arrived.len().min(bytes - body.len());
@@ -361,13 +365,16 @@ async fn write_queue(
     sender: &LinkSender,
     run: &Run,
 ) -> std::io::Result<()> {
-    let (stall_max, signals) = (run.shared.config.limits.write_stall_max, &sender.signals);
-    let (started, started_us) =
-        (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
+    let stall_max = run.shared.config.limits.write_stall_max;
+    let signals = &sender.signals;
+    let started = Instant::now();
+    let started_us = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
     let now_us = || started_us + started.elapsed().as_micros() as u64;
     let instant = |at_us: u64| started + Duration::from_micros(at_us.saturating_sub(started_us));
     let mut outbox = Outbox::new(run.shared.clone(), sender.traffic.clone());
-    let (mut run_closing, mut is_open, mut first) = (run.closing.clone(), true, None);
+    let mut run_closing = run.closing.clone();
+    let mut is_open = true;
+    let mut first = None;
     loop {
         let now_us = now_us();
         (0..signals.echoes.swap(0, Ordering::Relaxed)).for_each(|_| outbox.window.on_echo(now_us));

@@ -53,7 +53,8 @@ impl SharedKeys {
     pub fn set(&self, keys: NetworkKeys, kept: BTreeSet<NodeId>) {
         let mut state = self.0.lock();
         if state.keys.current != keys.current {
-            (state.noticed, state.kept) = (None, Some(kept));
+            state.noticed = None;
+            state.kept = Some(kept);
         }
         state.keys = keys;
     }

@@ -154,7 +154,8 @@ impl Outbox {
 
     /// Appends a frame with the messages of the encoder.
     fn seal(&mut self, to: &mut Vec<u8>) {
-        let (encoded, counters) = (self.encoder.finish(to), &self.shared.counters);
+        let encoded = self.encoder.finish(to);
+        let counters = &self.shared.counters;
         counters.frames_out.add(1);
         counters.messages_out.add(std::mem::take(&mut self.messages));
         counters.bytes_out.add(encoded.wire_bytes);

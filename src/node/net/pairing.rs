@@ -410,7 +410,8 @@ impl Pairing {
         let current = if is_relayed && connection.relay.is_none() { 0 } else { current };
         let nonce = rand::random::<u64>().max(1);
         let event = Greet { protocols: self.run.shared.config.protocols, nonce, current };
-        let (peer_id, handler) = (connection.peer_id, NotifyHandler::One(*id));
+        let peer_id = connection.peer_id;
+        let handler = NotifyHandler::One(*id);
         self.orders.push_back(ToSwarm::NotifyHandler { peer_id, handler, event });
         self.attempts.insert(peer, Attempt { connection: *id, nonce, since: Instant::now() });
     }
@@ -510,7 +511,8 @@ impl Pairing {
 
     pub fn on_ended(&mut self, (peer, id, end): Ended) {
         let Some(link) = self.links.get(&peer).filter(|link| link.sender.link == id) else { return };
-        let (carrier, lived) = (link.connection, link.since.elapsed());
+        let carrier = link.connection;
+        let lived = link.since.elapsed();
         let was_closed_here = matches!(*link.sender.closing.borrow(), Closing::Now(_));
         self.links.remove(&peer);
         self.planner().set_relay(peer, None, self.run.shared.now_ms());

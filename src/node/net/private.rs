@@ -68,7 +68,8 @@ pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     let mut first = [0; OPENING.len()];
     socket.read_exact(&mut first).await?;
     let fits = |key: &Secret| {
-        let (mut incoming, mut plain) = (cipher(key, &theirs), first);
+        let mut incoming = cipher(key, &theirs);
+        let mut plain = first;
         incoming.apply_keystream(&mut plain);
         (plain == OPENING).then(|| (incoming, cipher(key, &ours)))
     };
@@ -89,7 +90,8 @@ pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
 
 /// Returns this node's nonce, and the peer's nonce.
 async fn exchange_nonces<S: AsyncRead + AsyncWrite + Unpin>(socket: &mut S) -> io::Result<(Nonce, Nonce)> {
-    let (ours, mut theirs): (Nonce, Nonce) = (rand::random(), Nonce::default());
+    let ours: Nonce = rand::random();
+    let mut theirs: Nonce = Nonce::default();
     socket.write_all(&ours).await?;
     socket.flush().await?;
     socket.read_exact(&mut theirs).await?;

@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn the_bytes_of_an_offer_never_change() {
-        let (offer, bytes) = (Protocols { oldest: 1, newest: 258 }, *b"fkmv\x01\x00\x02\x01");
+        let offer = Protocols { oldest: 1, newest: 258 };
+        let bytes = *b"fkmv\x01\x00\x02\x01";
         assert_eq!((offer.to_bytes(), Protocols::parse(bytes)), (bytes.to_vec(), Some(offer)));
         assert_eq!(Protocols::parse(*b"fkmv\x02\x00\x01\x00"), None);
         assert_eq!(Protocols::parse([0; OFFER_BYTES]), None);

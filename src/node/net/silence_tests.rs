@@ -13,11 +13,15 @@ use super::{Config, Event};
 
 /// Returns an address that leads to the node. A notification silences the connections that exist, and leaves them open.
 async fn proxy(to: &Node) -> (String, Arc<Notify>) {
-    let (listener, cut) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::new(Notify::new()));
-    let (address, target, signal) = (listener.local_addr().unwrap().to_string(), to.socket(), cut.clone());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let cut = Arc::new(Notify::new());
+    let address = listener.local_addr().unwrap().to_string();
+    let target = to.socket();
+    let signal = cut.clone();
     tokio::spawn(async move {
         loop {
-            let (mut near, cut) = (listener.accept().await.unwrap().0, cut.clone());
+            let mut near = listener.accept().await.unwrap().0;
+            let cut = cut.clone();
             tokio::spawn(async move {
                 let mut far = TcpStream::connect(target).await.unwrap();
                 tokio::select! {
@@ -38,7 +42,8 @@ async fn closing_a_silent_link_drops_its_connection_and_the_other_end_takes_the_
         let mut alice = Node::start(config(first)).await;
         let (address, cut) = proxy(&alice).await;
         let mut bob = Node::start(Config { seeds: vec![address], ..config(second) }).await;
-        let (old, to_alice) = (alice.link_up(bob.id).await, bob.link_up(alice.id).await);
+        let old = alice.link_up(bob.id).await;
+        let to_alice = bob.link_up(alice.id).await;
         // The connection of a younger link is closed in any case.
         tokio::time::sleep(super::pairing::REOPEN_AFTER).await;
         cut.notify_waiters();
@@ -71,7 +76,8 @@ async fn a_slow_link_reports_that_bytes_arrive_before_their_message_is_complete(
         }
     });
     let mut bob = Node::start(Config { seeds, ..config(2) }).await;
-    let (to_bob, link) = (alice.link_up(bob.id).await, bob.link_up(alice.id).await);
+    let to_bob = alice.link_up(bob.id).await;
+    let link = bob.link_up(alice.id).await;
     alice.handle.send(bob.id, to_bob, noise(2_000_000)).unwrap();
     let next = bob.until("an event of the link", |event| (event != Event::Listening).then_some(event)).await;
     assert!(next == Event::Backlog { peer: alice.id, link });

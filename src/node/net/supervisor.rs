@@ -37,7 +37,8 @@ pub fn start(mut config: Config) -> Result<(Handle, Events), Error> {
     config.limits.strangers_max = config.limits.strangers_max.min(files.unwrap_or(usize::MAX) / 8);
     let parse =
         |texts: &[String]| texts.iter().map(|text| Ok(address::parse(text)?.0)).collect::<Result<Vec<_>, Error>>();
-    let (listen, advertised) = (parse(&config.listen)?, parse(&config.advertise)?);
+    let listen = parse(&config.listen)?;
+    let advertised = parse(&config.advertise)?;
     let seeds = config.seeds.iter().map(|text| address::parse(text)).collect::<Result<Vec<_>, Error>>()?;
     let keypair = key::keypair(&config.secret_key).ok_or(Error::SecretKey)?;
     let local = key::node_id(&keypair.public().to_peer_id()).ok_or(Error::SecretKey)?;
@@ -45,7 +46,8 @@ pub fn start(mut config: Config) -> Result<(Handle, Events), Error> {
     planner.allow.clone_from(&config.allow);
     let (inbox, events) = Inbox::new(INBOX_EVENTS_MAX, config.limits.inbox_bytes_max);
     check_free(&listen)?;
-    let (shared, inbox) = (Arc::new(Shared::new(config, listen, advertised, local, planner)), Arc::new(inbox));
+    let shared = Arc::new(Shared::new(config, listen, advertised, local, planner));
+    let inbox = Arc::new(inbox);
     // The faults in the file hold from the first link on.
     shared.faults.change(&shared, |_| {});
     let first = TransportRun::new(&shared, &inbox)?;
@@ -109,7 +111,8 @@ impl TransportRun {
         let (ended, ended_seen) = mpsc::channel(ENDED_MAX);
         let (alive, last_alive) = mpsc::channel(1);
         let closing = Arc::new(watch::Sender::default());
-        let (shared, inbox) = (shared.clone(), inbox.clone());
+        let shared = shared.clone();
+        let inbox = inbox.clone();
         let run = Run { shared, inbox, ended, closing: closing.subscribe(), _alive: alive };
         Ok(Self { body: Loop::new(run, ended_seen, closing.clone())?, closing, last_alive })
     }

@@ -179,7 +179,8 @@ impl Loop {
     /// of strangers.
     fn set_limits(&mut self, members: usize, connections: usize) {
         let free = (members + self.shared.config.limits.strangers_max).saturating_sub(connections);
-        let (handshakes_max, strangers) = (free.max(PENDING_MAX as usize), self.pairing().stranger_count());
+        let handshakes_max = free.max(PENDING_MAX as usize);
+        let strangers = self.pairing().stranger_count();
         self.shared.handshakes_max.store(handshakes_max, Relaxed);
         self.shared.strangers.store(strangers, Relaxed);
     }

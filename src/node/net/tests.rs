@@ -130,7 +130,8 @@ fn long_backoff() -> Limits {
 async fn pair_with(of_alice: Limits, of_bob: Limits) -> (Node, LinkId, Node, LinkId) {
     let mut alice = Node::start(Config { limits: of_alice, ..config(1) }).await;
     let mut bob = Node::start(Config { limits: of_bob, ..with_seed(2, &alice) }).await;
-    let (up_alice, up_bob) = (alice.link_up(bob.id).await, bob.link_up(alice.id).await);
+    let up_alice = alice.link_up(bob.id).await;
+    let up_bob = bob.link_up(alice.id).await;
     (alice, up_alice, bob, up_bob)
 }
 
@@ -181,7 +182,8 @@ async fn control_overtakes_data_but_data_never_overtakes_control() {
         alice.handle.send(bob.id, to_bob, vec![n as u8]).unwrap();
         alice.handle.send_in(Lane::Data, bob.id, to_bob, data(n)).unwrap();
     }
-    let (mut controls, mut datas) = (0, 0);
+    let mut controls = 0;
+    let mut datas = 0;
     while datas < 100 {
         let (_, message) = bob.message().await;
         if message.len() == 1 {
@@ -202,7 +204,8 @@ async fn nodes_that_dial_each_other_at_once_have_one_link_that_stays() {
         let book = |of: &Node| BTreeMap::from([(of.id, vec![of.address.clone()])]);
         alice.handle.set_book(book(&bob));
         bob.handle.set_book(book(&alice));
-        let (a, b) = (alice.link_up(bob.id).await, bob.link_up(alice.id).await);
+        let a = alice.link_up(bob.id).await;
+        let b = bob.link_up(alice.id).await;
         tokio::join!(alice.no_link_changes(600), bob.no_link_changes(600));
         alice.handle.send(bob.id, a, vec![1]).unwrap();
         assert_eq!(bob.message().await, (b, vec![1]));
@@ -225,7 +228,8 @@ async fn blocking_cuts_both_ways_and_unblocking_heals_without_a_backoff() {
         assert!(blocker.handle.peers()[0].blocked);
         assert_eq!(blocker.handle.peers()[0].state, PeerState::Idle);
         blocker.handle.set_blocked(BTreeSet::new());
-        let (blocker_id, other_id) = (blocker.id, other.id);
+        let blocker_id = blocker.id;
+        let other_id = other.id;
         let (a, b) = tokio::join!(blocker.link_up(other_id), other.link_up(blocker_id));
         blocker.handle.send(other.id, a, vec![7]).unwrap();
         assert_eq!(other.message().await, (b, vec![7]));
@@ -251,7 +255,9 @@ async fn a_muted_peer_still_receives_and_gets_a_new_link_afterwards() {
 #[tokio::test]
 async fn delayed_messages_come_late_and_keep_their_order_when_the_delay_ends() {
     let (mut alice, _, bob, to_alice) = pair().await;
-    let (delay, sent, before) = (Duration::from_millis(500), Instant::now(), alice.handle.statistics().messages_in);
+    let delay = Duration::from_millis(500);
+    let sent = Instant::now();
+    let before = alice.handle.statistics().messages_in;
     alice.handle.set_faults(LinkFaults { delays: [(bob.id, delay)].into(), ..LinkFaults::default() });
     bob.handle.send(alice.id, to_alice, vec![1]).unwrap();
     wait_until(|| alice.handle.statistics().messages_in > before).await;
@@ -300,7 +306,8 @@ async fn a_wrong_pre_shared_key_never_links() {
 async fn idle_connections_of_a_stranger_do_not_keep_a_peer_out() {
     let limits = Limits { strangers_max: 1, ..Limits::default() };
     let alice = Node::start(Config { keys: Some(key(1)), limits, ..config(1) }).await;
-    let (started, mut idle) = (std::time::Instant::now(), Vec::new());
+    let started = std::time::Instant::now();
+    let mut idle = Vec::new();
     for _ in 0..super::config::PENDING_MAX {
         let mut socket = tokio::net::TcpStream::connect(alice.socket()).await.unwrap();
         socket.write_all(&[0]).await.unwrap();
@@ -345,7 +352,8 @@ async fn only_allowed_nodes_can_connect() {
 #[tokio::test]
 async fn a_peer_that_restarts_with_its_key_is_linked_again() {
     let (mut alice, _, bob, _) = pair_with(long_backoff(), Limits::default()).await;
-    let (id, address) = (bob.id, bob.address.clone());
+    let id = bob.id;
+    let address = bob.address.clone();
     alice.handle.set_book(BTreeMap::from([(id, vec![address])]));
     let listen = vec![format!("/ip4/127.0.0.1/tcp/{}", bob.socket().port())];
     bob.handle.shutdown().await;
@@ -355,7 +363,8 @@ async fn a_peer_that_restarts_with_its_key_is_linked_again() {
     // Bob has no seeds now, so Alice must dial him.
     let mut again = Node::start(Config { listen, ..config(2) }).await;
     assert_eq!(again.id, id);
-    let (from_alice, _) = (again.link_up(alice.id).await, alice.link_up(id).await);
+    let from_alice = again.link_up(alice.id).await;
+    alice.link_up(id).await;
     assert_eq!(from_alice, LinkId(1));
 }
 
@@ -390,13 +399,12 @@ async fn a_crashed_transport_reports_its_links_and_comes_back_on_its_port() {
 async fn a_slow_receiver_uses_bounded_memory_and_delays_no_other_peer() {
     const QUEUE: usize = 4 << 20;
     const INBOX: usize = 1 << 20;
-    let (of_alice, of_bob) = (
-        Limits { queue_bytes_max: QUEUE, ..Limits::default() },
-        Limits { inbox_bytes_max: INBOX, ..Limits::default() },
-    );
+    let of_alice = Limits { queue_bytes_max: QUEUE, ..Limits::default() };
+    let of_bob = Limits { inbox_bytes_max: INBOX, ..Limits::default() };
     let (mut alice, to_bob, mut bob, to_alice) = pair_with(of_alice, of_bob).await;
     let mut carol = Node::start(with_seed(3, &alice)).await;
-    let (to_carol, _) = (alice.link_up(carol.id).await, carol.link_up(alice.id).await);
+    let to_carol = alice.link_up(carol.id).await;
+    carol.link_up(alice.id).await;
     let noise = noise(60_000);
     alice.handle.send(bob.id, to_bob, noise.clone()).unwrap();
     let mut sent = 1;

@@ -70,7 +70,9 @@ pub(super) fn build(run: Run, circuits: Circuits) -> Result<Swarm<Behaviour>, Er
 
 /// The transport below [`names`](super::names). It accepts only IP addresses and circuits.
 fn addressed(keypair: &Keypair, shared: &Shared, circuits: Circuits) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>> {
-    let (keys, claimed, token) = (shared.keys.clone(), shared.claimed.clone(), shared.token);
+    let keys = shared.keys.clone();
+    let claimed = shared.claimed.clone();
+    let token = shared.token;
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
     let tcp = TransportTimeout::with_outgoing_timeout(tcp, CONNECT_MAX)
         .map_err(|error| in_time(error, "no answer to the attempt to connect".to_owned()));

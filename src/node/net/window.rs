@@ -100,8 +100,12 @@ impl Window {
     pub fn turn(&mut self, now_us: u64) -> Turn {
         if now_us > self.needed_us + QUIET_US && self.in_flight <= self.unprobed {
             let decayed = self.bytes as usize >> ((now_us - self.needed_us) / QUIET_US).min(24);
-            (self.bytes, self.needed_us) = (self.bytes.min(decayed.max(FIRST_BYTES) as f64), now_us);
-            (self.in_flight, self.unprobed, self.late, self.measurement) = (0, 0, None, None);
+            self.bytes = self.bytes.min(decayed.max(FIRST_BYTES) as f64);
+            self.needed_us = now_us;
+            self.in_flight = 0;
+            self.unprobed = 0;
+            self.late = None;
+            self.measurement = None;
         }
         let full = self.probes.front().map(|oldest| Turn::Full { since_us: oldest.sent_us.max(self.echoed_us) });
         if let Some((_, probes)) = self.measurement.as_mut().filter(|(at_us, _)| now_us >= *at_us) {
@@ -117,7 +121,8 @@ impl Window {
                 _ => self.measurement = None,
             }
         }
-        let (room, piece) = ((self.bytes as usize).saturating_sub(self.in_flight), self.piece_bytes());
+        let room = (self.bytes as usize).saturating_sub(self.in_flight);
+        let piece = self.piece_bytes();
         match full {
             None if self.base_us.is_none() => self.probe(now_us),
             Some(full) if room < piece => full,
@@ -194,7 +199,8 @@ mod tests {
     /// returns each link's share of the bottleneck, and the average time in its queue.
     fn share(links: usize, bytes_per_s: u64, round_trip_us: impl Fn(u64) -> u64) -> (Vec<f64>, u64) {
         let mut links: Vec<_> = (0..links).map(|_| (Window::new(), VecDeque::new(), 0)).collect();
-        let (mut free_us, mut queued_us) = (0u64, 0);
+        let mut free_us = 0u64;
+        let mut queued_us = 0;
         for now_us in (0..60 * SECOND_US).step_by(1_000) {
             let counts = u64::from(now_us >= 30 * SECOND_US);
             queued_us += counts * free_us.saturating_sub(now_us);

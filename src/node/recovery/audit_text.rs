@@ -15,14 +15,17 @@ const LATE_MS: u64 = 10_000;
 /// `by` is the name of the record's actor.
 pub(super) fn describe(record: &Record, by: &str) -> String {
     let Record { kind, detail, at_ms, .. } = record;
-    let (text, document) = (|key: &str| text_of(&detail[key]), record.document.as_deref().unwrap_or_default());
-    let (id, change) = (document.split_once('/').map_or(document, |(_, id)| id), text("change"));
+    let text = |key: &str| text_of(&detail[key]);
+    let document = record.document.as_deref().unwrap_or_default();
+    let id = document.split_once('/').map_or(document, |(_, id)| id);
+    let change = text("change");
     match kind {
         _ if change == "left_out" => format!("too many events, so these were only counted: {}", counts(detail)),
         Kind::Started => format!("the node of {by} started"),
         Kind::MemberChanged => of_member(record, by),
         Kind::VmMoved => {
-            let (from, to) = (text("from"), text("to"));
+            let from = text("from");
+            let to = text("to");
             let age_ms = detail["moved_ms"].as_u64().map(|ms| at_ms.saturating_sub(ms)).filter(|ms| *ms > LATE_MS);
             let age = age_ms.map(|ms| format!(", {} earlier", duration(ms))).unwrap_or_default();
             let cause = if detail["stop_confirmed"] == true { "" } else { ", after its lease had ended" };
@@ -48,7 +51,8 @@ pub(super) fn describe(record: &Record, by: &str) -> String {
 
 fn of_member(record: &Record, by: &str) -> String {
     let Record { detail, at_ms, .. } = record;
-    let (name, hosts) = (text_of(&detail["name"]), names(&detail[HOSTS]));
+    let name = text_of(&detail["name"]);
+    let hosts = names(&detail[HOSTS]);
     let is = if detail[HOSTS].get(1).is_some() { "are" } else { "is" };
     let silence = detail["silent_since_ms"].as_u64().map(|ms| duration(at_ms.saturating_sub(ms)));
     let after = silence.map(|silence| format!(", after {silence} of silence")).unwrap_or_default();

@@ -140,7 +140,8 @@ impl Archiver {
         if self.health.lock().unsaved.as_ref().is_some_and(|(due, _)| *due <= Instant::now()) {
             node.watchdog.watch(Operation::History, self.write_bytes(), || self.save(node, &|| ()));
         }
-        let (space, damage) = (self.archive.check_space(), self.archive.damage());
+        let space = self.archive.check_space();
+        let damage = self.archive.damage();
         let mut health = self.health.lock();
         let unsaved = health.unsaved.as_ref().map(|(_, error)| error);
         let error = unsaved.or(upkeep.failure.as_ref()).cloned().or(space.err());
@@ -149,7 +150,9 @@ impl Archiver {
             (None, Some(_)) => tracing::info!("the history can be saved again"),
             _ => {}
         }
-        (health.failure, health.damage, health.cut) = (error, damage, upkeep.cut.clone());
+        health.failure = error;
+        health.damage = damage;
+        health.cut = upkeep.cut.clone();
     }
 
     pub fn conditions(&self, watchdog: &Watchdog) -> Vec<Condition> {
@@ -203,8 +206,12 @@ impl HistoryThread {
         self.files.iter().for_each(|files| _ = files.limiter.set(Box::new(Arc::downgrade(node))));
         let Archiver { archive, bytes, unmerged_bytes, .. } = &node.effects.history;
         let mut exchange = Exchange::new(PATIENCE_MS, rand::random());
-        let (mut queries, mut readers, mut due) = (VecDeque::new(), Vec::new(), Instant::now() + TICK);
-        let (mut activity, mut active_at, mut relief) = (0, Instant::now(), super::disk_budget::Relief::default());
+        let mut queries = VecDeque::new();
+        let mut readers = Vec::new();
+        let mut due = Instant::now() + TICK;
+        let mut activity = 0;
+        let mut active_at = Instant::now();
+        let mut relief = super::disk_budget::Relief::default();
         let mut rests_until = Instant::now();
         loop {
             let request = self.requests.recv_timeout(due.saturating_duration_since(Instant::now()));

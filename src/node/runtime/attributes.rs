@@ -26,7 +26,8 @@ pub(crate) async fn follow(node: Arc<Runtime>) {
 /// Tells the transport which members only a voter reaches.
 async fn follow_hidden(node: &Runtime) {
     let Some(net) = &node.effects.net else { return };
-    let (mut looks, mut due) = (BTreeMap::<NodeId, u32>::new(), tokio::time::interval(LOOK));
+    let mut looks = BTreeMap::<NodeId, u32>::new();
+    let mut due = tokio::time::interval(LOOK);
     while node.tick(&mut due).await {
         let misses_members = {
             let replica = node.replica.read();

@@ -92,7 +92,9 @@ pub(crate) struct DiskThreads {
 
 impl Disk {
     pub fn new() -> (Self, DiskThreads) {
-        let (appends, flushes, closed) = (mpsc::channel(), mpsc::channel(), watch::channel(false));
+        let appends = mpsc::channel();
+        let flushes = mpsc::channel();
+        let closed = watch::channel(false);
         let queues = Mutex::new(Some(Queues { appends: appends.0, flushes: flushes.0 }));
         let disk = Self { queues, closed: closed.1, uncompacted_bytes: AtomicU64::new(0) };
         (disk, DiskThreads { appends: appends.1, flushes: flushes.1, closed: closed.0 })
@@ -139,13 +141,15 @@ impl DiskThreads {
             supervisor.spawn_thread("disk-probe", Ends::WithNode, move || watchdog::probe(&node, &path))?;
         }
         // Each thread keeps the directory locked while it can write, even if another thread has panicked.
-        let (node, locked) = (inner.clone(), dir.clone());
+        let node = inner.clone();
+        let locked = dir.clone();
         let history_thread = supervisor.spawn_thread("history", Ends::WithNode, move || {
             history.run(&node);
             drop(locked);
         })?;
         let (mut store, mut log) = files.map(|(store, log)| ((store, log.dir().clone()), log)).unzip();
-        let (node, locked) = (inner.clone(), dir.clone());
+        let node = inner.clone();
+        let locked = dir.clone();
         let log_thread = supervisor.spawn_thread("log", Ends::WithNode, move || {
             for job in self.appends {
                 let mut has_gap = false;
@@ -166,7 +170,8 @@ impl DiskThreads {
         supervisor.spawn_thread("store", Ends::WithNode, move || {
             let mut next = self.flushes.recv().ok();
             while let Some(job) = next {
-                let (ticket, mut flushed) = (job.ticket, None);
+                let ticket = job.ticket;
+                let mut flushed = None;
                 job.run(&node, |flush| {
                     node.save_history(flush);
                     if let Some((store, log)) = &mut store {
@@ -207,7 +212,8 @@ fn run_flush(
 ) -> Result<Flushed, StoreError> {
     let rows = flush.borrowed_rows();
     let bytes: usize = rows.iter().map(|row| row.bytes()).sum();
-    let (started, mut since) = (Instant::now(), Instant::now());
+    let started = Instant::now();
+    let mut since = Instant::now();
     let mut on_step = |step| {
         node.pressure.note_flush_running(started.elapsed());
         if step == FlushStep::Synced && flush.is_commit {
@@ -226,7 +232,8 @@ fn run_flush(
     }
     if node.disk_budget.take_shrink(flush.keep_from) {
         // It first compacts the store, and so may read the whole file.
-        let (live_bytes, read_bytes) = (flush.state_bytes as u64, store.file_bytes() as usize);
+        let live_bytes = flush.state_bytes as u64;
+        let read_bytes = store.file_bytes() as usize;
         match node.watchdog.watch(Operation::Flush, read_bytes, || store.shrink(live_bytes)) {
             Ok(()) => node.disk_budget.shrunk.send_replace(()),
             Err(error) => tracing::warn!(%error, "cannot make the files of the store smaller"),

@@ -117,7 +117,8 @@ impl Engines {
         let Self { history, disk, signed, checks, wake_us } = self;
         close_when_broken(inner);
         disk.start(inner, store, dir, history)?;
-        let (supervisor, checker) = (&inner.supervisor, Arc::downgrade(inner));
+        let supervisor = &inner.supervisor;
+        let checker = Arc::downgrade(inner);
         supervisor.spawn_thread("signatures", Ends::WithNode, move || signatures::check(&checker, &signed, &*keys))?;
         supervisor.spawn("timer", Ends::WithNode, run_timer(Arc::downgrade(inner), wake_us));
         supervisor.spawn("rules", Ends::WithNode, check_rules(Arc::downgrade(inner), checks));
@@ -347,7 +348,8 @@ impl Runtime {
             return;
         }
         // Every member needs a link to each voter. Only the node with the smaller id opens it, so both must want it.
-        let (wanted, is_voter) = (replica.membership().wanted_links(), replica.ballots().is_voter(&self.id.node));
+        let wanted = replica.membership().wanted_links();
+        let is_voter = replica.ballots().is_voter(&self.id.node);
         let members = replica.members().current().filter(|(id, _)| **id != self.id.node);
         let (book, spared): (BTreeMap<_, _>, BTreeMap<_, _>) = members
             .map(|(id, member)| (*id, member.addresses.clone()))

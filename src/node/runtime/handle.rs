@@ -191,7 +191,8 @@ impl Runtime {
 
     /// Returns false at once if the node is broken.
     async fn wait_on(&self, signal: &watch::Sender<()>, wait: Duration, holds: impl Fn() -> bool) -> bool {
-        let (mut signal, is_intact) = (signal.subscribe(), || self.supervisor.check().is_ok());
+        let mut signal = signal.subscribe();
+        let is_intact = || self.supervisor.check().is_ok();
         let held = async { while is_intact() && !holds() && signal.changed().await.is_ok() {} };
         let _ = tokio::time::timeout(wait, held).await;
         is_intact() && holds()

@@ -87,12 +87,14 @@ struct Meter {
 impl Meter {
     fn note(&mut self, state: usize, process: usize) {
         if state >= self.peak_state {
-            (self.peak_state, self.process_at_peak) = (state, process);
+            self.peak_state = state;
+            self.process_at_peak = process;
         }
         let returned = self.process_at_peak.saturating_sub(process);
         let reusable = (self.peak_state - state).saturating_sub(returned);
         // Memory in the swap space is not resident, but the state still needs it.
-        (self.at, self.used) = (Some(Instant::now()), process.saturating_sub(reusable).max(state));
+        self.at = Some(Instant::now());
+        self.used = process.saturating_sub(reusable).max(state);
     }
 }
 

@@ -147,7 +147,8 @@ impl MetricsReader {
 fn render(registry: &Registry) -> Result<String, fmt::Error> {
     let mut open = String::new();
     text::encode(&mut open, registry)?;
-    let (mut out, mut lines) = (String::with_capacity(open.len()), open.lines().peekable());
+    let mut out = String::with_capacity(open.len());
+    let mut lines = open.lines().peekable();
     // The line `HELP` comes before the line `TYPE`.
     while let Some(line) = lines.next().filter(|line| *line != "# EOF") {
         match counter_in(line).or_else(|| counter_in(lines.peek()?)) {

@@ -67,7 +67,8 @@ pub(crate) fn check_format(data_dir: &Path) -> Result<(), RunError> {
 /// `can_rebuild` is true if peers can provide the state. Without peers, a damaged store stays in place and the node
 /// does not start. An empty store would make the data look deleted.
 pub(crate) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebuild: bool) -> Result<Opened, RunError> {
-    let (dir, cipher) = (data_dir.path(), data_dir.cipher());
+    let dir = data_dir.path();
+    let cipher = data_dir.cipher();
     let (reason, discarded) = match open_and_load(data_dir, kind, &WriteBatch::default()) {
         Ok((store, loaded)) => match loaded.discarded(node) {
             None => return resume(data_dir, kind, node, store, loaded),
@@ -133,7 +134,8 @@ fn replace(
     set_aside: PathBuf,
     reason: String,
 ) -> Result<Opened, RunError> {
-    let (mut salvage, cipher) = (Salvage::new(*node), data_dir.cipher());
+    let mut salvage = Salvage::new(*node);
+    let cipher = data_dir.cipher();
     let mut trees = Salvage::TREES.map(|tree| salvage_tree(&set_aside, kind, cipher, tree, &mut salvage)).to_vec();
     trees.push(salvage_log(&LogDir::of(&set_aside, cipher), &mut salvage));
     let (store, mut loaded) = open_and_load(data_dir, kind, &salvage.take_rows()).map_err(|failure| match failure {
@@ -208,7 +210,8 @@ impl From<OpenError> for LoadFailure {
 }
 
 fn load(store: &Store, log: &Log) -> Result<Loaded, StoreError> {
-    let (mut replay, cipher) = (read_store(store)?, log.dir().cipher());
+    let mut replay = read_store(store)?;
+    let cipher = log.dir().cipher();
     let durable =
         log.recover(replay.needed_from(), |first, bytes| replay.file_with(first, bytes, cipher).map_err(damaged))?;
     replay.finish(durable).map_err(damaged)
@@ -275,7 +278,8 @@ fn salvage_tree(
     tree: Tree,
     salvage: &mut Salvage,
 ) -> ReadBack {
-    let (mut rows, mut bytes) = (0, 0);
+    let mut rows = 0;
+    let mut bytes = 0;
     let read = store::salvage(set_aside, kind, cipher, tree, &mut |key, value| {
         bytes += key.len() + value.len();
         if bytes <= SALVAGED_BYTES_MAX {

@@ -95,7 +95,8 @@ impl Pressure {
         // Time without writes gives almost no credit.
         let start = (*used_until).max(Instant::now() - DELAY_MIN);
         loop {
-            let (end, now) = (start + self.delay(bytes), Instant::now());
+            let end = start + self.delay(bytes);
+            let now = Instant::now();
             if end < now + DELAY_MIN {
                 *used_until = end;
                 return;

@@ -17,7 +17,8 @@ static START_S: LazyLock<Option<f64>> = LazyLock::new(|| Process::THIS.start_s()
 
 /// The metrics that all client libraries of Prometheus have.
 pub(crate) fn metrics() -> Vec<Metric> {
-    let (this, cpu_s) = (Process::THIS, cpu_time().as_secs_f64());
+    let this = Process::THIS;
+    let cpu_s = cpu_time().as_secs_f64();
     let cpu = gauge("process_cpu_seconds", "User and system time of the processor", cpu_s);
     let start = START_S.map(|at| gauge("process_start_time_seconds", "The start, since the Unix epoch", at));
     let address_space = getrlimit(Resource::As).current.unwrap_or(u64::MAX);

@@ -49,7 +49,8 @@ impl Runtime {
 
     /// Waits until `holds` is true. Checks it again only when the members change. Returns false once the node stops.
     pub async fn until_members(&self, holds: impl Fn(&Replica) -> bool) -> bool {
-        let (mut changes, holds) = (self.members_changed.subscribe(), || holds(&self.replica.read()));
+        let mut changes = self.members_changed.subscribe();
+        let holds = || holds(&self.replica.read());
         self.unless_stopping(async { while !holds() && changes.changed().await.is_ok() {} }).await
     }
 
@@ -61,7 +62,8 @@ impl Runtime {
     /// Waits until [`Runtime::activity`] differs from `activity`, but at most for `max`. Returns false once the node
     /// stops. Pause between two calls: otherwise each write of a busy node wakes the caller.
     pub async fn rest(&self, activity: u64, max: Duration) -> bool {
-        let (mut documents, mut members) = (self.ring.moved(), self.members_changed.subscribe());
+        let mut documents = self.ring.moved();
+        let mut members = self.members_changed.subscribe();
         let changed = async {
             if self.activity() == activity {
                 tokio::select! {
@@ -93,7 +95,8 @@ mod tests {
     #[tokio::test]
     async fn a_task_sleeps_until_its_own_documents_change_or_the_node_stops() {
         let node = Node::builder().start().await.unwrap();
-        let (data, start) = (node.data().clone(), node.data().changes());
+        let data = node.data().clone();
+        let start = node.data().changes();
         let put = async |collection: &str| {
             node.collection::<Json>(collection).unwrap().put("a", &json!({})).await.unwrap();
         };

@@ -110,7 +110,8 @@ impl Ring {
 
     /// All entries must be of one kind.
     fn extend(&self, new: impl IntoIterator<Item = Entry>) {
-        let (mut entries, open) = (self.entries.lock(), self.open.lock());
+        let mut entries = self.entries.lock();
+        let open = self.open.lock();
         // Only its first entry can wake a watch. The replica is locked, so do not visit each watch for each entry.
         let mut seen = BTreeSet::new();
         for entry in new {
@@ -164,8 +165,10 @@ impl Ring {
     /// Returns the newest position, and the follower's documents that changed after `since`, the position from its last
     /// call. Returns no set if `since` is `None`, or if the ring has dropped a change that the follower needs.
     pub fn documents_since(&self, since: Option<u64>, follower: &Follower) -> (u64, Option<BTreeSet<Arc<str>>>) {
-        let (entries, Follower { watcher, is_wanted }) = (self.entries.lock(), follower);
-        let (count, mut names) = (entries.0, Vec::new());
+        let entries = self.entries.lock();
+        let Follower { watcher, is_wanted } = follower;
+        let count = entries.0;
+        let mut names = Vec::new();
         let since = since.map(|since| watcher.skip(since, count));
         watcher.sleep();
         let Some(start) = since.and_then(|since| entries.1.len().checked_sub((count - since) as usize)) else {
@@ -250,7 +253,8 @@ mod tests {
 
     #[test]
     fn a_follower_sleeps_through_other_changes_and_misses_none_of_its_own() {
-        let (ring, own) = (Ring::new(0, LEN_MAX), [Arc::<str>::from("own/1")]);
+        let ring = Ring::new(0, LEN_MAX);
+        let own = [Arc::<str>::from("own/1")];
         let follower = ring.follow(|name| name.starts_with("own/"));
         let is_woken = || futures::FutureExt::now_or_never(follower.changed()).is_some();
         let overflow = || ring.push(&vec![Arc::from("other/1"); LEN_MAX + 1]);
@@ -272,7 +276,8 @@ mod tests {
         let names: Vec<Arc<str>> = (0..LEN_MAX + 10).map(|n| format!("vms/{n}").into()).collect();
         ring.push(&names);
         assert!(ring.entries.lock().1.capacity() < 2 * LEN_MAX);
-        let (mut lost, mut kept) = (9, 10);
+        let mut lost = 9;
+        let mut kept = 10;
         let next = |count: &mut u64, prefix: &str, all: bool| {
             let watcher = Watcher::new(prefix, if all { Wants::DocumentsAndConflicts } else { Wants::Documents });
             ring.next(count, &watcher).map(|entry| entry.map(|entry| entry.name().to_owned()))
@@ -292,7 +297,9 @@ mod tests {
     #[test]
     fn a_watch_sleeps_through_other_changes_and_keeps_its_place() {
         use futures::FutureExt;
-        let (ring, watcher, mut count) = (Ring::new(1, LEN_MAX), Arc::new(Watcher::new("vms/", Wants::Documents)), 0);
+        let ring = Ring::new(1, LEN_MAX);
+        let watcher = Arc::new(Watcher::new("vms/", Wants::Documents));
+        let mut count = 0;
         ring.open.lock().insert(watcher.clone());
         let mut next = || ring.next(&mut count, &watcher).map(document_of);
         assert_eq!(next(), Ok(None));

@@ -230,7 +230,8 @@ impl Drop for Stopwatch<'_> {
         self.held.longest_us.fetch_max(took_us, Ordering::Relaxed);
         let hold = Hold { took, by: self.by, writes: self.writes };
         if let Some(Interval { longest, left_out, .. }) = self.held.note(hold, self.since + took) {
-            let (held_ms, writes) = (longest.took.as_millis() as u64, longest.writes);
+            let held_ms = longest.took.as_millis() as u64;
+            let writes = longest.writes;
             tracing::warn!(held_ms, by = %longest.by, writes, left_out, "the replica's lock was held too long");
         }
     }
@@ -274,7 +275,8 @@ mod tests {
 
     #[test]
     fn one_warning_names_the_longest_hold_of_its_interval_and_counts_the_others() {
-        let (held, start) = (HoldTimes::default(), Instant::now());
+        let held = HoldTimes::default();
+        let start = Instant::now();
         let note = |(at_ms, took_ms, kind)| {
             let hold =
                 Hold { took: Duration::from_millis(took_ms), by: Holder::Input { kind, bytes: 0 }, writes: true };

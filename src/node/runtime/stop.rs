@@ -42,7 +42,8 @@ impl Owner {
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        let (runtime, is_open) = (&self.runtime, !*self.is_closed.get_mut());
+        let runtime = &self.runtime;
+        let is_open = !*self.is_closed.get_mut();
         if is_open && let Some(flush) = LastFlush::begin(runtime) {
             block_until(|| runtime.supervisor.check().is_err() || flush.is_done());
             flush.is_saved();

@@ -134,7 +134,8 @@ impl Supervisor {
 
 /// When the node breaks, wakes all who wait for it, and closes its links and its store.
 pub(crate) fn close_when_broken(inner: &Arc<Runtime>) {
-    let (mut stopping, failure) = (inner.stopping.subscribe(), inner.supervisor.failure.clone());
+    let mut stopping = inner.stopping.subscribe();
+    let failure = inner.supervisor.failure.clone();
     let inner = Arc::downgrade(inner);
     tokio::spawn(async move {
         // This also ends when the node is gone.

@@ -113,7 +113,8 @@ pub(crate) async fn count_ticks(node: Arc<Runtime>) {
 /// Probes the disk until the node stops. It needs its own thread, because even the query of the free space can hang.
 pub(crate) fn probe(node: &Runtime, dir: &Path) {
     let _ = node.watchdog.prober.set(thread::current());
-    let (mut synced, mut worked) = (Instant::now(), None);
+    let mut synced = Instant::now();
+    let mut worked = None;
     while !node.is_stopping() {
         node.watchdog.watch(Operation::Probe, 0, || {
             check_space(node, dir);

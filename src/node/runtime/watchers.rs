@@ -151,7 +151,8 @@ mod tests {
         for prefix in ["vms/", "vms/", "vms/b"] {
             watchers.insert(Arc::new(Watcher::new(prefix, Wants::Documents)));
         }
-        let (mut seen, mut visited) = (BTreeSet::new(), Vec::new());
+        let mut seen = BTreeSet::new();
+        let mut visited = Vec::new();
         for name in ["vms/a", "vms/b", "vms/bb"] {
             watchers.visit(name, &mut seen, |watcher| visited.push(watcher.prefix.clone()));
         }

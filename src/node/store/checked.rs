@@ -130,8 +130,10 @@ impl Store {
         }
         let (backend, tree_checksums, number) = open_backend(&opener)?;
         let backend = Some(backend);
-        let (damaged, cipher) = (OnceLock::new(), cipher.cloned());
-        let (watermark, records_file) = (None, None);
+        let damaged = OnceLock::new();
+        let cipher = cipher.cloned();
+        let watermark = None;
+        let records_file = None;
         Ok(Self {
             backend,
             opener,
@@ -205,16 +207,20 @@ impl Store {
         while self.merge_runs(live_bytes)? {}
         self.prepare(live_bytes as usize)?;
         let Some(backend) = &mut self.backend else { return Err(closed()) };
-        (self.stopped, self.replaced_file) = (true, self.records_file.take().map(|(_, open_path)| open_path.path));
+        self.stopped = true;
+        self.replaced_file = self.records_file.take().map(|(_, open_path)| open_path.path);
         let shrunk = catch(|| backend.shrink());
         self.reopen().and(shrunk)
     }
 
     /// Turns rows into the records of the backend. [`Store::arrange`] gives their order, and `run`.
     fn flatten(&self, rows: &[RowRef<'_>], run: &mut Option<RunWriter>) -> Result<FlatWrites, StoreError> {
-        let (mut writes, has_loose_cells) = (FlatWrites::new(), self.has_loose_cells());
+        let mut writes = FlatWrites::new();
+        let has_loose_cells = self.has_loose_cells();
         for row in rows {
-            let (tree, key, mut value) = (row.tree(), row.key(), row.value());
+            let tree = row.tree();
+            let key = row.key();
+            let mut value = row.value();
             if key.len() > KEY_BYTES_MAX {
                 return Err(StoreError::KeyTooLong { len: key.len() });
             }
@@ -319,7 +325,9 @@ impl Store {
 
     /// Like [`Store::scan`], but does not decrypt the records.
     fn scan_stored(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
-        let (mut bad, mut seen, mut to_the_end) = (None, TreeChecksum::default(), true);
+        let mut bad = None;
+        let mut seen = TreeChecksum::default();
+        let mut to_the_end = true;
         self.scan_sealed(tree, Order::Up, &mut |key, sealed| {
             let Some(value) = unseal(tree, key, sealed) else {
                 bad = Some(wrong_checksum(tree, key));
@@ -424,7 +432,9 @@ impl Store {
         if seen == expected {
             return Ok(());
         }
-        let (name, seen, expected) = (tree.name(), seen.count, expected.count);
+        let name = tree.name();
+        let seen = seen.count;
+        let expected = expected.count;
         Err(self.condemn(format!("{name} has {seen} records, but not the {expected} that were written")))
     }
 
@@ -444,13 +454,15 @@ impl Store {
         // The old backend holds the file lock, so drop it first.
         drop_backend(self.backend.take());
         let (backend, tree_checksums, number) = open_backend(&self.opener).map_err(|error| self.remember(error))?;
-        (self.tree_checksums, self.number) = (tree_checksums, number);
+        self.tree_checksums = tree_checksums;
+        self.number = number;
         self.check_age()?;
         if let Some(path) = self.replaced_file.clone() {
             self.watch_records_file(path).map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
             self.replaced_file = None;
         }
-        (self.backend, self.stopped) = (Some(backend), false);
+        self.backend = Some(backend);
+        self.stopped = false;
         Ok(())
     }
 }

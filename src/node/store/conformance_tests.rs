@@ -232,7 +232,8 @@ fn a_mostly_empty_store_shrinks_and_keeps_its_records(disk: &Disk) {
     } else {
         super::redb::FILE
     });
-    let (bytes, large) = (|| std::fs::metadata(&file).unwrap().len(), vec![7; 100_000]);
+    let bytes = || std::fs::metadata(&file).unwrap().len();
+    let large = vec![7; 100_000];
     write(&mut disk.open(), |batch| (0..200_u8).for_each(|key| batch.put(Tree::Meta, [key], large.clone())));
     let mut store = disk.open();
     write(&mut store, |batch| (1..200_u8).for_each(|key| batch.remove(Tree::Meta, [key])));
@@ -295,7 +296,8 @@ fn a_changed_or_missing_record_of_a_run_is_damage(disk: &Disk) {
 
 /// The store is opened again after each step, and gets writes between the steps.
 fn an_old_store_keeps_its_layout_until_its_format_is_raised_and_then_converts(disk: &Disk) {
-    let (mut store, mut model) = (disk.create_old(), BTreeMap::new());
+    let mut store = disk.create_old();
+    let mut model = BTreeMap::new();
     let mut change = |store: &mut Store, puts: std::ops::Range<u8>, removed: u8| {
         let mut batch = WriteBatch::default();
         puts.for_each(|key| batch.put(Tree::Cells, [key], vec![removed; 12_000]));
@@ -310,7 +312,8 @@ fn an_old_store_keeps_its_layout_until_its_format_is_raised_and_then_converts(di
     drop(store);
     assert_eq!((disk.raw_keys(Tree::Cells).len(), disk.raw_keys(Tree::Runs).len()), (119, 0));
 
-    let (mut store, mut steps) = (disk.open(), 0);
+    let mut store = disk.open();
+    let mut steps = 0;
     raise_format(disk.dir.path()).unwrap();
     while store.convert().unwrap() {
         steps += 1;
@@ -374,7 +377,9 @@ impl Backend for Faulty {
 }
 
 fn reads_and_writes_work_after_a_failed_write(disk: &Disk) {
-    let (dir, kind, fails) = (disk.dir.path().to_owned(), disk.kind, Arc::new(AtomicBool::new(false)));
+    let dir = disk.dir.path().to_owned();
+    let kind = disk.kind;
+    let fails = Arc::new(AtomicBool::new(false));
     let fault = fails.clone();
     let opener = move || -> Result<Box<dyn Backend>, StoreError> {
         Ok(Box::new(Faulty { backend: backend(&dir, kind)?, fails: fault.clone() }))

@@ -26,7 +26,8 @@ fn kill_often(kind: StoreKind) {
     let rounds = std::env::var("FOLKMOOT_CRASH_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(5);
     let dir = tempfile::tempdir().unwrap();
     let mut random = Random(rounds);
-    let (mut durable, mut beyond) = (0, 0);
+    let mut durable = 0;
+    let mut beyond = 0;
     for round in 0..rounds {
         let acknowledged = run_and_kill(dir.path(), kind, random.below(60), random.below(5000) as u64);
         durable = acknowledged.unwrap_or(durable);

@@ -46,7 +46,8 @@ fn hurt(kind: StoreKind, cipher: Option<&Cipher>) {
         flip(&dir.path().join("store"), seed);
         // A backend may loop forever on a damaged store. Then the test must fail, and not hang.
         let (sender, receiver) = mpsc::channel();
-        let (path, cipher) = (dir.path().to_owned(), cipher.cloned());
+        let path = dir.path().to_owned();
+        let cipher = cipher.cloned();
         let reader = std::thread::spawn(move || sender.send(read(&path, kind, cipher.as_ref())));
         match receiver.recv_timeout(Duration::from_secs(120)) {
             Ok(is_noticed) => noticed += u64::from(is_noticed),
@@ -91,7 +92,8 @@ fn read(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> bool {
         Err(OpenError::WrongKey { .. }) if cipher.is_some() => return true,
         Err(error) => panic!("{error}"),
     };
-    let (mut is_noticed, mut found) = (false, 0);
+    let mut is_noticed = false;
+    let mut found = 0;
     let mut damaged = |error: StoreError| match error {
         StoreError::Damaged { .. } => is_noticed = true,
         error => panic!("{error}"),

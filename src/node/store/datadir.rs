@@ -354,7 +354,8 @@ mod tests {
 
     #[test]
     fn an_encrypted_directory_shows_no_key() {
-        let (dir, user) = (tempfile::tempdir().unwrap(), Cipher::new(&[1; 32]));
+        let dir = tempfile::tempdir().unwrap();
+        let user = Cipher::new(&[1; 32]);
         let lock = || DataDir::lock(dir.path(), Some(&user)).unwrap();
         let seed = lock().node_key().unwrap();
         lock().save_cluster_keys(b"the cluster keys").unwrap();

@@ -16,7 +16,8 @@ fn a_full_disk_takes_writes_again_when_there_is_room() {
     let disk = SmallDisk::mount();
     for kind in [StoreKind::Sled, StoreKind::Redb] {
         let dir = tempfile::tempdir_in(disk.0.path()).unwrap();
-        let (ballast, store_dir) = (dir.path().join("ballast"), dir.path().join("store"));
+        let ballast = dir.path().join("ballast");
+        let store_dir = dir.path().join("store");
         fs::write(&ballast, vec![1; 64 << 20]).unwrap();
         fs::create_dir(&store_dir).unwrap();
         let open = || {

@@ -166,7 +166,8 @@ impl Files for HistoryDir {
         self.check_room(&to, bytes.len() as u64)?;
         durable::write_behind(&to.file, &to.encryptor.push(bytes.to_vec())).map_err(|error| self.failed(error))?;
         self.limiter.get().into_iter().for_each(|limiter| limiter.pace(to.resumed.elapsed()));
-        (to.bytes, to.resumed) = (to.bytes + bytes.len() as u64, Instant::now());
+        to.bytes = to.bytes + bytes.len() as u64;
+        to.resumed = Instant::now();
         self.unfinished.lock().insert(name, to);
         Ok(())
     }
@@ -245,7 +246,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (files, _) = encrypted(dir.path(), 2 * CHUNK);
         let good = fs::read(files.path(1)).unwrap();
-        let ((first, second), mut flipped) = (good.split_at(good.len() / 2), good.clone());
+        let (first, second) = good.split_at(good.len() / 2);
+        let mut flipped = good.clone();
         flipped[100] ^= 1;
         for (name, bad) in [(1, flipped), (1, [second, first].concat()), (1, first.to_vec()), (2, good.clone())] {
             fs::write(files.path(name), bad).unwrap();

@@ -165,7 +165,8 @@ impl Log {
             self.watermark.open_path.check().and_then(|()| current.write_again()).map_err(unchanged)?;
         }
         let bytes = append.sectors_with(self.dir.cipher());
-        let (end, mut len) = (current.end + bytes.len() as u64, current.len);
+        let end = current.end + bytes.len() as u64;
+        let mut len = current.len;
         let unknown = |cause| StoreError::from_io(cause, Changed::Unknown);
         if end > len {
             check_free(&self.dir.0, RESERVE_BYTES + bytes.len() as u64 + GROWTH_BYTES)?;
@@ -176,7 +177,8 @@ impl Log {
         current.file.write_all_at(&bytes, current.end).map_err(unknown)?;
         current.file.sync_data().map_err(unknown)?;
         self.watermark.raise(append.number).map_err(unknown)?;
-        (current.end, current.len) = (end, len);
+        current.end = end;
+        current.len = len;
         Ok(())
     }
 
@@ -199,7 +201,8 @@ impl Log {
 impl OpenFile {
     /// Writes the file again after it was deleted, for example by a script that cleans up `*.log`.
     fn write_again(&mut self) -> io::Result<()> {
-        let (path, mut bytes) = (self.open_path.path.clone(), vec![0; self.end as usize]);
+        let path = self.open_path.path.clone();
+        let mut bytes = vec![0; self.end as usize];
         self.file.read_exact_at(&mut bytes, 0)?;
         durable::write_file(&path, &bytes, 0o600)?;
         tracing::warn!(path = %path.display(), "a file of the write-ahead log was deleted. The node wrote it again");

@@ -27,7 +27,10 @@ const STICKY: u32 = 0o1000;
 pub fn check_path(path: &Path) -> Result<(), DataDirError> {
     let parts = |path: PathBuf| Vec::from_iter(path.iter().rev().map(PathBuf::from));
     let mut rest = parts(std::path::absolute(path).map_err(failed("find", path))?);
-    let (mut at, mut trusted, mut is_shared, mut links) = (PathBuf::new(), vec![0, geteuid().as_raw()], false, 0);
+    let mut at = PathBuf::new();
+    let mut trusted = vec![0, geteuid().as_raw()];
+    let mut is_shared = false;
+    let mut links = 0;
     while let Some(part) = rest.pop().filter(|_| links <= LINKS_MAX) {
         at.push(part);
         let Ok(file) = at.symlink_metadata() else { break };

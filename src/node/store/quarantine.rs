@@ -147,7 +147,8 @@ fn copy_aside(quarantined: &Path) -> io::Result<TempDir> {
 pub(super) fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (kind, target) = (entry.file_type()?, to.join(entry.file_name()));
+        let kind = entry.file_type()?;
+        let target = to.join(entry.file_name());
         if kind.is_dir() {
             fs::create_dir(&target)?;
             copy_files(&entry.path(), &target)?;

@@ -116,7 +116,8 @@ impl RedoReader {
     }
 
     fn read_batch(&mut self) -> io::Result<FlatWrites> {
-        let ([len, checksum], mut records) = (read_numbers(&mut self.file)?, Vec::new());
+        let [len, checksum] = read_numbers(&mut self.file)?;
+        let mut records = Vec::new();
         (&self.file).take(len).read_to_end(&mut records)?;
         let is_intact = checksum == xxh3_64_with_seed(&records, self.number);
         is_intact.then(|| decode(&records)).flatten().ok_or_else(damaged)

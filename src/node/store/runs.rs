@@ -79,7 +79,9 @@ impl Catalog {
         if self.bytes() > live_bytes.saturating_add(live_bytes / 2 + SLACK_BYTES) {
             return self.0.keys().next().copied();
         }
-        let (small_bytes, mut newer_bytes, mut first) = (SMALL_BYTES.max(self.bytes() / RUNS_MAX), 0, None);
+        let small_bytes = SMALL_BYTES.max(self.bytes() / RUNS_MAX);
+        let mut newer_bytes = 0;
+        let mut first = None;
         for ((number, run), count) in self.0.iter().rev().zip(1u64..) {
             // A merge at least doubles the run of a row. So few merges write the same row again.
             if count >= FAN_IN && len(run) <= newer_bytes && (newer_bytes + len(run)) / count < small_bytes {
@@ -186,7 +188,8 @@ impl Merge {
         let Some(newest) = self.cursors.peek() else { return Ok(None) };
         newest.key().clone_into(&mut self.key);
         newest.value().unwrap_or_default().clone_into(&mut self.value);
-        let (has_value, mut values) = (newest.value.is_some(), 0);
+        let has_value = newest.value.is_some();
+        let mut values = 0;
         while let Some(mut cursor) = self.cursors.peek_mut().filter(|cursor| cursor.key() == self.key) {
             values += usize::from(cursor.value.is_some());
             if !cursor.advance(read, &mut self.finished)? {
@@ -226,7 +229,8 @@ impl Cursor {
         let mut at = self.value.as_ref().unwrap_or(&self.key).end;
         if at == self.pack.len() {
             let pack = self.rest.start..self.rest.start.saturating_add(at as u64);
-            (self.rest.start, at) = (pack.end, 0);
+            self.rest.start = pack.end;
+            at = 0;
             finished.extend((!pack.is_empty()).then_some((self.number, pack)));
             if self.rest.is_empty() {
                 return Ok(false);
@@ -240,7 +244,8 @@ impl Cursor {
         if value.as_ref().unwrap_or(&key).end > self.pack.len() {
             return Err(cut_off());
         }
-        (self.key, self.value) = (key, value);
+        self.key = key;
+        self.value = value;
         Ok(true)
     }
 
@@ -292,13 +297,16 @@ pub(super) struct Compaction {
 impl Compaction {
     /// `number` must be higher than the number of each run so far, and lower than that of each later run.
     pub fn new(catalog: &Catalog, first: u64, number: u64, read: Read<'_>) -> Result<Self, StoreError> {
-        let (merge, is_full) = (Merge::new(catalog, first, read)?, catalog.0.range(..first).next().is_none());
+        let merge = Merge::new(catalog, first, read)?;
+        let is_full = catalog.0.range(..first).next().is_none();
         Ok(Self { merge, number, is_full, value_bytes: 0 })
     }
 
     /// Returns the records of the next atomic batch. If that batch fails, drop the compaction.
     pub fn step(&mut self, catalog: Catalog, read: Read<'_>) -> Result<Vec<Record>, StoreError> {
-        let (mut writer, mut read_bytes, mut written_bytes) = (RunWriter::new(catalog, self.number), 0, 0);
+        let mut writer = RunWriter::new(catalog, self.number);
+        let mut read_bytes = 0;
+        let mut written_bytes = 0;
         while read_bytes < STEP_BYTES && written_bytes < STEP_BYTES {
             let Some(row) = self.merge.next_row(read)? else { break };
             // The pack with a hidden value may outlive this step, so the removal must stay until the next compaction.
@@ -394,7 +402,8 @@ mod tests {
         }
 
         fn rows(&self) -> Result<Map, StoreError> {
-            let (mut read, mut rows) = (self.reader(), Map::new());
+            let mut read = self.reader();
+            let mut rows = Map::new();
             let mut merge = Merge::new(&self.catalog(), 0, &mut read)?;
             while let Some(Row { key, value, .. }) = merge.next_row(&mut read)? {
                 assert!(rows.last_key_value().is_none_or(|(last, _)| last.as_slice() < key));
@@ -417,15 +426,20 @@ mod tests {
 
     #[test]
     fn no_step_of_a_compaction_changes_a_row_even_if_it_is_the_last_before_a_crash() {
-        let (mut disk, mut expected, mut running, mut seed) = (Disk::default(), Map::new(), None, 1u64);
+        let mut disk = Disk::default();
+        let mut expected = Map::new();
+        let mut running = None;
+        let mut seed = 1u64;
         let mut random = |below: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (seed >> 33) % below
         };
-        let (mut finished, mut interrupted) = (0, 0);
+        let mut finished = 0;
+        let mut interrupted = 0;
         for round in 0..200u8 {
             let mut row = |_| {
-                let (key, bytes) = (random(900) as u16, [0, 40, 900, 9_000][random(4) as usize]);
+                let key = random(900) as u16;
+                let bytes = [0, 40, 900, 9_000][random(4) as usize];
                 (key.to_be_bytes().to_vec(), (random(3) > 0).then(|| vec![round; bytes]))
             };
             let rows = BTreeMap::from_iter((0..60).map(&mut row));
@@ -446,7 +460,8 @@ mod tests {
 
     #[test]
     fn hidden_rows_are_bounded_and_removed_ones_leave_nothing() {
-        let (mut disk, live_bytes) = (Disk::default(), 4_000 * 1_010);
+        let mut disk = Disk::default();
+        let live_bytes = 4_000 * 1_010;
         for _ in 0..6 {
             disk.flush(&rows(0..4_000, Some(1_000)));
             disk.compact(live_bytes);
@@ -464,7 +479,8 @@ mod tests {
 
     #[test]
     fn small_flushes_leave_few_runs_and_a_large_run_alone() {
-        let (mut disk, mut written_bytes) = (Disk::default(), 0);
+        let mut disk = Disk::default();
+        let mut written_bytes = 0;
         disk.flush(&rows(0..2_000, Some(1_000)));
         for key in 2_000..3_000 {
             disk.flush(&rows(key..key + 1, Some(90)));

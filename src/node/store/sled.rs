@@ -229,7 +229,8 @@ impl Backend for Sled {
     }
 
     fn write(&mut self, writes: &FlatWrites) -> Result<(), StoreError> {
-        let (mut batch, mut partless) = (Batch::default(), Range::default());
+        let mut batch = Batch::default();
+        let mut partless = Range::default();
         for (key, value) in writes {
             Self::split(&mut batch, key, value.as_deref(), self.parts(key, &mut partless)?);
         }

@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn the_order_of_changes_does_not_matter() {
-        let (mut one, mut other) = (TreeChecksum::default(), TreeChecksum::default());
+        let mut one = TreeChecksum::default();
+        let mut other = TreeChecksum::default();
         [3, u64::MAX, 9].into_iter().for_each(|sum| one.add(sum));
         [9, 5, 3, u64::MAX].into_iter().for_each(|sum| other.add(sum));
         assert_ne!(one, other);

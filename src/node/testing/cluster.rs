@@ -70,7 +70,8 @@ impl TestCluster {
         if !(1..=NODES_MAX).contains(&count) {
             return Err(TestClusterError::Size(count));
         }
-        let (mut cluster, mut voting) = (Self { nodes: Vec::new(), started_ms: wall_ms(), cuts: Mutex::default() }, 0);
+        let mut cluster = Self { nodes: Vec::new(), started_ms: wall_ms(), cuts: Mutex::default() };
+        let mut voting = 0;
         for index in 0..count {
             let builder = Node::builder().name(format!("node-{}", index + 1)).listen("127.0.0.1:0").ephemeral(false);
             let first = cluster.nodes.first().and_then(|first| first.listen_addresses().into_iter().next());
@@ -130,7 +131,8 @@ impl TestCluster {
         let listed = node.conflicts().list(&ConflictFilter::default(), usize::MAX - 1);
         let (conflicts, _) = listed.unwrap_or_else(|error| panic!("{error}"));
         if !conflicts.is_empty() {
-            let (cuts, deadline) = (self.cuts.lock().clone(), Instant::now() + WAIT_MAX);
+            let cuts = self.cuts.lock().clone();
+            let deadline = Instant::now() + WAIT_MAX;
             let story = Story { node, nodes: &self.nodes, started_ms: self.started_ms, cuts, deadline };
             panic!("{}", story.tell(&conflicts).await);
         }

@@ -44,7 +44,8 @@ impl Cut {
 
     pub fn describe(&self, nodes: &[Node]) -> String {
         let names = |group: &Vec<usize>| Vec::from_iter(group.iter().map(|node| nodes[*node].name())).join(", ");
-        let (sides, way) = (Vec::from_iter(self.groups.iter().map(names)), if self.is_one_way { " > " } else { " | " });
+        let sides = Vec::from_iter(self.groups.iter().map(names));
+        let way = if self.is_one_way { " > " } else { " | " };
         format!("the network is cut: {}", sides.join(way))
     }
 }
@@ -95,7 +96,8 @@ impl Story<'_> {
         let cuts = Vec::from_iter(self.cuts.iter().filter(|cut| self.separates(cut, &writes)));
         lines.push(String::from(if cuts.is_empty() { "  No fault separated them." } else { "  What separated them:" }));
         for cut in cuts {
-            let (from, until) = (self.seconds(cut.from_ms), self.seconds(cut.until_ms.unwrap_or_else(wall_ms)));
+            let from = self.seconds(cut.from_ms);
+            let until = self.seconds(cut.until_ms.unwrap_or_else(wall_ms));
             lines.push(format!("    {from} to {until}  {}", cut.describe(self.nodes)));
         }
         lines.join("\n")
@@ -112,7 +114,8 @@ impl Story<'_> {
 
     /// Adds a line to `notes` for what it leaves out.
     async fn last_writes(&self, conflict: &Conflict, notes: &mut Vec<String>) -> Vec<Written> {
-        let (mut writes, mut documents) = (Vec::new(), vec![conflict.document.clone()]);
+        let mut writes = Vec::new();
+        let mut documents = vec![conflict.document.clone()];
         documents.extend(conflict.others.iter().cloned());
         documents.extend(self.counted(conflict, notes).into_iter().flatten().filter(|it| *it != conflict.document));
         for document in documents.iter().take(SHOWN_MAX) {

@@ -61,7 +61,8 @@ async fn a_conflict_is_told_with_its_writes_and_only_the_partition_that_separate
 /// Two nodes overbook a host during a partition, which has just ended.
 async fn overbooked() -> TestCluster {
     let cluster = TestCluster::start(2).await.unwrap();
-    let (a, b) = (&cluster.nodes()[0], &cluster.nodes()[1]);
+    let a = &cluster.nodes()[0];
+    let b = &cluster.nodes()[1];
     let over = json!({ "collection": "apps", "where": "item.host == id", "sum": "cpus" });
     let schema = json!({ "rules": [{ "name": "room", "over": over, "check": "total <= doc.cpus" }] });
     a.schemas().set("hosts", &Schema::from_json(&schema.to_string()).unwrap()).await.unwrap();
@@ -98,7 +99,8 @@ async fn a_rule_across_documents_is_checked_before_the_verdict() {
 #[ignore = "slow"]
 async fn a_story_has_all_writes_even_if_a_cut_has_lost_the_request_for_their_history() {
     let cluster = overbooked().await;
-    let (a, b) = (&cluster.nodes()[0], &cluster.nodes()[1]);
+    let a = &cluster.nodes()[0];
+    let b = &cluster.nodes()[1];
     // The delay keeps the request on its way until the second cut.
     let delays = [(a.id(), Duration::from_millis(300))].into();
     b.chaos().set_link_faults(LinkFaults { delays, ..LinkFaults::default() });

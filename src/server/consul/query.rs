@@ -70,7 +70,8 @@ fn flag(text: &str) -> Option<bool> {
 /// Parses a duration of Go, such as `1m30s`.
 pub(super) fn duration(text: &str) -> Option<Duration> {
     let is_number = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut rest, mut seconds) = (if text == "0" { "" } else { text }, 0.0);
+    let mut rest = if text == "0" { "" } else { text };
+    let mut seconds = 0.0;
     while !rest.is_empty() {
         let (number, after) = rest.split_at(rest.find(|c| !is_number(c))?);
         let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));

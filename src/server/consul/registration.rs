@@ -44,9 +44,12 @@ pub(crate) fn parse(body: Map<String, Value>) -> Result<(String, String, Instanc
 }
 
 fn check(mut fields: Fields) -> Result<InstanceCheck, Refusal> {
-    let (http, tcp) = (fields.take("http")?.map(Check::Http), fields.take("tcp")?.map(Check::Tcp));
-    let (interval_ms, timeout_ms) = (fields.take_ms("interval")?, fields.take_ms("timeout")?);
-    let (ttl_ms, id) = (fields.take_ms("ttl")?, fields.take("checkid")?);
+    let http = fields.take("http")?.map(Check::Http);
+    let tcp = fields.take("tcp")?.map(Check::Tcp);
+    let interval_ms = fields.take_ms("interval")?;
+    let timeout_ms = fields.take_ms("timeout")?;
+    let ttl_ms = fields.take_ms("ttl")?;
+    let id = fields.take("checkid")?;
     let remove_after_ms = fields.take_ms("deregistercriticalserviceafter")?.map(|ms| ms.max(REMOVE_AFTER_MS_MIN));
     let tls_skip_verify = fields.take("tlsskipverify")?.unwrap_or_default();
     let starts_healthy = match fields.take::<String>("status")?.as_deref() {

@@ -72,7 +72,8 @@ struct Call<'a> {
 }
 
 pub(crate) async fn answer(api: Arc<Api>, channel: Channel, activity: Arc<Activity>, request: Request) -> Response {
-    let (began, method) = (Instant::now(), method_of(request.method()));
+    let began = Instant::now();
+    let method = method_of(request.method());
     let mut response = serve(&api, channel, activity, request).await.unwrap_or_else(|Refusal(status, text)| {
         let mut response = Response::new(Body::from(redact(&text).into_owned()));
         *response.status_mut() = status;
@@ -103,7 +104,8 @@ async fn serve(
     let role = if parts.method == Method::GET { Role::Read } else { Role::Write };
     Permission::Needs(role, Subject::Handler).check(&caller, &[])?;
     let path = decoded(parts.uri.path(), false).ok_or_else(|| Refusal::bad("the path is not UTF-8"))?;
-    let (route, query) = (Route::of(&parts.method, &path)?, Query::parse(parts.uri.query().unwrap_or_default())?);
+    let route = Route::of(&parts.method, &path)?;
+    let query = Query::parse(parts.uri.query().unwrap_or_default())?;
     let call = Call { api, turn: RequestPermit::new(activity, &caller), caller, query };
     if let Route::Read(read) = route {
         return call.read(read).await;
@@ -187,7 +189,8 @@ impl<'a> Route<'a> {
 
 impl Call<'_> {
     async fn read(&self, read: Read<'_>) -> Result<Response, Refusal> {
-        let (Api { node, pools, .. }, instances) = (self.api, self.api.node.instances());
+        let Api { node, pools, .. } = self.api;
+        let instances = self.api.node.instances();
         let (part, service) = match read {
             Read::Service(name) | Read::Health(name) | Read::Checks(name) => (CatalogPart::Service(name), Some(name)),
             Read::State(_) | Read::AgentChecks => (CatalogPart::All, None),
@@ -207,7 +210,8 @@ impl Call<'_> {
             None => self.turn.enter(&pools.reads).await.map(|()| None)?,
         };
         self.caller.check_current(node)?;
-        let (index, body) = (instances.index(part), self.render(read, service)?);
+        let index = instances.index(part);
+        let body = self.render(read, service)?;
         let busy = || Problem::new(Kind::Busy, "slow clients occupy the memory for large answers: try again");
         let share = pools.answers.take(body.len()).ok_or_else(busy)?;
         let mut response = Response::new(Body::from(body));

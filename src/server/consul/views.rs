@@ -74,7 +74,8 @@ pub(super) struct HealthView<'a> {
 }
 
 pub(super) fn node(host: &MemberHost) -> NodeView<'_> {
-    let (id, address) = (hex::encode(host.id.0), host.address.as_str());
+    let id = hex::encode(host.id.0);
+    let address = host.address.as_str();
     NodeView {
         // Consul's ids have the form of a UUID.
         id: [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..32]].join("-"),
@@ -147,7 +148,8 @@ pub(super) fn health(ListedInstance { instance, host, available }: &ListedInstan
 }
 
 pub(super) fn catalog_entry(ListedInstance { instance, host, .. }: &ListedInstance) -> Value {
-    let (node, service) = (node(host), service(instance));
+    let node = node(host);
+    let service = service(instance);
     json!({
         "ID": node.id, "Node": node.node, "Address": node.address, "Datacenter": node.datacenter,
         "TaggedAddresses": node.tagged_addresses, "NodeMeta": node.meta,

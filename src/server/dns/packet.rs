@@ -106,7 +106,8 @@ mod tests {
         let query = b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x03web\x07service\x08folkmoot\0\0\x01\0\x01";
         let ask = |client: &str, protocol| answer(&zone, query, client.parse().unwrap(), protocol).unwrap();
         for public in ["203.0.113.7:53", "[2001:db8::1]:53", "[::ffff:100.128.0.1]:53"] {
-            let (short, long) = (ask(public, Protocol::Udp), ask(public, Protocol::Tcp));
+            let short = ask(public, Protocol::Udp);
+            let long = ask(public, Protocol::Tcp);
             assert!(short.len() <= 3 * query.len() && Message::from_vec(&short).unwrap().metadata.truncation);
             assert_eq!(Message::from_vec(&long).unwrap().answers.len(), 40);
         }

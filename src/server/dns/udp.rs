@@ -46,7 +46,8 @@ impl Socket {
     }
 
     pub async fn receive(&mut self, bytes: &mut [u8]) -> io::Result<(usize, Route)> {
-        let (fd, control) = (self.socket.as_raw_fd(), &mut self.control);
+        let fd = self.socket.as_raw_fd();
+        let control = &mut self.control;
         let receive = || -> io::Result<_> {
             let mut parts = [IoSliceMut::new(bytes)];
             let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut control[..]), MsgFlags::empty())?;
@@ -57,7 +58,8 @@ impl Socket {
     }
 
     pub async fn reply(&self, bytes: &[u8], route: &Route) -> io::Result<usize> {
-        let (fd, client) = (self.socket.as_raw_fd(), SockaddrStorage::from(route.client));
+        let fd = self.socket.as_raw_fd();
+        let client = SockaddrStorage::from(route.client);
         let local = route.local.as_ref().map(|local| match local {
             Local::V4(info) => ControlMessage::Ipv4PacketInfo(info),
             Local::V6(info) => ControlMessage::Ipv6PacketInfo(info),

@@ -107,7 +107,8 @@ impl Zone {
             [name, "service"] => self.service(name, None, query, most)?,
             [ref tag @ .., name, "service"] => self.service(name, Some(&tag.join(".")), query, most)?,
             [ref name @ .., "node"] => {
-                let (name, hosts) = (name.join("."), self.instances.hosts()?);
+                let name = name.join(".");
+                let hosts = self.instances.hosts()?;
                 let host = hosts.iter().find(|host| host.name.eq_ignore_ascii_case(&name));
                 host.map(|host| addresses(&[&host.address], query, most))
             }
@@ -138,7 +139,8 @@ impl Zone {
     }
 
     fn servers<'a>(&self, endpoints: impl Iterator<Item = (&'a str, u16)>, query: &Query) -> Found {
-        let (mut found, mut seen) = (Found::of(Vec::new()), BTreeSet::new());
+        let mut found = Found::of(Vec::new());
+        let mut seen = BTreeSet::new();
         for (host, port) in endpoints {
             let ip = host.parse::<IpAddr>().ok();
             let Some(target) = ip.map_or_else(|| absolute(host), |ip| self.name_of(ip)) else { continue };

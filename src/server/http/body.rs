@@ -299,7 +299,8 @@ mod tests {
             let start = Instant::now();
             let mut deadline = extended(start + BODY_LAG_MAX, 1 << 20, start);
             let late = (1..90).find(|second| {
-                let (now, due) = (start + Duration::from_secs(*second), deadline);
+                let now = start + Duration::from_secs(*second);
+                let due = deadline;
                 deadline = extended(deadline, bytes_per_s, now);
                 now > due
             });

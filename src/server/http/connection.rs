@@ -150,7 +150,8 @@ fn explain_refusal(answer: &[u8]) -> Option<Problem> {
 /// silent, or exceeds a limit.
 async fn linger(mut socket: Socket) {
     socket.stream.shut_down_sending();
-    let (mut bytes, mut left) = (vec![0; 16 << 10], LINGER_BYTES_MAX);
+    let mut bytes = vec![0; 16 << 10];
+    let mut left = LINGER_BYTES_MAX;
     let reading = async {
         while left > 0
             && let Ok(Ok(len @ 1..)) = tokio::time::timeout(LINGER_SILENCE_MAX, socket.read(&mut bytes)).await
@@ -256,7 +257,8 @@ impl Activity {
         if state.doing == ConnectionState::Replaced {
             return false;
         }
-        (state.doing, state.seen) = (doing, None);
+        state.doing = doing;
+        state.seen = None;
         true
     }
 
@@ -265,7 +267,8 @@ impl Activity {
     pub fn begin(self: &Arc<Self>, version: Version) -> Exchange {
         self.turn(ConnectionState::Request);
         let mut state = self.state.lock();
-        (state.takes_probes, state.is_answered) = (version == Version::HTTP_11, false);
+        state.takes_probes = version == Version::HTTP_11;
+        state.is_answered = false;
         Exchange(self.clone())
     }
 
@@ -399,7 +402,9 @@ impl Guard {
         let mut state = self.activity.state.lock();
         let since = state.since();
         if since != self.since {
-            (self.since, self.next_look, self.next_probe) = (since, since + LOOK_EVERY, since + PROBE_AFTER);
+            self.since = since;
+            self.next_look = since + LOOK_EVERY;
+            self.next_probe = since + PROBE_AFTER;
         }
         let stalled = state.stalled.map(|since| since + STALL_TIME_MAX);
         let own = match state.doing {
@@ -556,7 +561,8 @@ mod tests {
         assert!(is_due_in(&mut guard, IDLE_TIME_MAX));
         activity.on_read();
         assert!(is_due_in(&mut guard, HEAD_TIME_MAX));
-        let (exchange, much_later) = (activity.begin(Version::HTTP_11), Instant::now() + Duration::from_secs(3_600));
+        let exchange = activity.begin(Version::HTTP_11);
+        let much_later = Instant::now() + Duration::from_secs(3_600);
         activity.end_wait(true);
         assert_eq!(guard.look(much_later), None, "a running request has no deadline here");
         exchange.answer(None, true);

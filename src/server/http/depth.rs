@@ -10,7 +10,10 @@ pub(crate) const LINE_DEPTH_MAX: usize = LEVELS_MAX + 10;
 
 /// The number of levels of arrays and objects in a JSON text.
 pub fn depth_of(text: &[u8]) -> usize {
-    let (mut bytes, mut is_in_string, mut depth, mut deepest) = (text.iter(), false, 0_usize, 0);
+    let mut bytes = text.iter();
+    let mut is_in_string = false;
+    let mut depth = 0_usize;
+    let mut deepest = 0;
     while let Some(byte) = bytes.next() {
         match byte {
             b'"' => is_in_string = !is_in_string,

@@ -89,7 +89,8 @@ pub(crate) fn run(listeners: Detached, api: Api) -> io::Result<()> {
 async fn accept((tcp, unix): Detached, dispatch: Arc<Dispatch>) -> io::Result<()> {
     // If a burst of connections overflows the kernel's queue, its clients wait for a second or more.
     rustix::net::listen(&tcp, BACKLOG)?;
-    let (tcp, unix) = (TcpListener::from_std(tcp)?, unix.map(UnixListener::from_std).transpose()?);
+    let tcp = TcpListener::from_std(tcp)?;
+    let unix = unix.map(UnixListener::from_std).transpose()?;
     let mut connections =
         Connections { tasks: JoinSet::new(), open: HashMap::new(), max: dispatch.api.pools.connections };
     let mut stopping = dispatch.api.stopping.clone();
@@ -147,9 +148,12 @@ impl Connections {
             return;
         }
         let stream = Arc::new(stream);
-        let (activity, dispatch) = (Activity::new(&stream), dispatch.clone());
-        let (tls, stopping) = (dispatch.api.tls.clone(), dispatch.api.stopping.clone());
-        let (of_requests, source) = (activity.clone(), stream.clone());
+        let activity = Activity::new(&stream);
+        let dispatch = dispatch.clone();
+        let tls = dispatch.api.tls.clone();
+        let stopping = dispatch.api.stopping.clone();
+        let of_requests = activity.clone();
+        let source = stream.clone();
         let service =
             service_fn(move |request| dispatch.clone().answer(request, source.channel(), of_requests.clone()));
         let task = self.tasks.spawn(connection::serve(stream, activity.clone(), tls, service, stopping));
@@ -188,7 +192,8 @@ impl Dispatch {
         activity: Arc<Activity>,
     ) -> Result<Response<Outgoing>, Infallible> {
         let exchange = activity.begin(request.version());
-        let (uri, route) = (request.uri().clone(), Route::of(request.uri().path()));
+        let uri = request.uri().clone();
+        let route = Route::of(request.uri().path());
         let shortcut = self.shortcut(route, &request);
         let request = request.map(Body::new);
         if self.api.is_consul {
@@ -207,7 +212,8 @@ impl Dispatch {
         match uri.path() {
             health::ALIVE => return Ok(Outgoing::of(answering.await, exchange)),
             path if health::is_check(path) => {
-                let (front, permit) = (Handle::current(), self.checks.clone().acquire_owned().await);
+                let front = Handle::current();
+                let permit = self.checks.clone().acquire_owned().await;
                 task.spawn_blocking(move || {
                     let _permit = permit;
                     front.block_on(answering)

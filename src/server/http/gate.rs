@@ -42,7 +42,8 @@ pub(crate) async fn gate(
     let started = Instant::now();
     // A refusal carries the clock, too: a client keeps the clock of its last answer.
     let clock = clock_of(request.headers()).unwrap_or_default();
-    let (uri, method) = (request.uri().clone(), method_of(request.method()));
+    let uri = request.uri().clone();
+    let method = method_of(request.method());
     let instance = &uri.path()[..uri.path().floor_char_boundary(512)];
     // Check before the read, because the data can arrive just after it. `/v1/cluster` has the warning in its body.
     let warning = api.node.lacks_data().filter(|_| route.label() != "/v1/cluster");
@@ -69,7 +70,8 @@ pub(crate) async fn gate(
     if let Some(warning) = warning {
         response.headers_mut().insert(WARNING_HEADER, HeaderValue::from_static(warning));
     }
-    let (status, took) = (response.status().as_u16(), started.elapsed());
+    let status = response.status().as_u16();
+    let took = started.elapsed();
     api.metrics.on_request(route, method, status, took);
     tracing::debug!(route, method, status, took_us = took.as_micros() as u64, "answered");
     let response = with_clock(response, &clock);
@@ -173,7 +175,8 @@ mod tests {
             let server = Server::with_options(Options { insecure, ..Options::default() }).await;
             let created = server.json("POST", "/v1/tokens", json!({ "name": "t", "role": "read" })).await.value();
             let secret = created["secret"].as_str().unwrap();
-            let (cookie, bearer) = (format!("{COOKIE}={secret}"), format!("Bearer {secret}"));
+            let cookie = format!("{COOKIE}={secret}");
+            let bearer = format!("Bearer {secret}");
             let origin = format!("http://{}", server.address);
             let browser = ("user-agent", "Mozilla/5.0");
             for header in [("accept", "*/*"), ("cookie", cookie.as_str())] {

@@ -33,7 +33,8 @@ pub(crate) fn is_accepted(request: &HeaderMap) -> bool {
 /// Compresses a large text or a stream of events. The `ETag` stays, because it names the version of a document.
 pub(crate) async fn answer(response: Response) -> Response {
     let media = response.headers().get(header::CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
-    let (is_events, is_text) = (media == "text/event-stream", media.contains("json") || media.contains("text"));
+    let is_events = media == "text/event-stream";
+    let is_text = media.contains("json") || media.contains("text");
     let is_large = response.body().size_hint().exact().is_some_and(|len| len >= BYTES_MIN as u64);
     if !(is_events || is_text && is_large) {
         return response;

@@ -42,7 +42,8 @@ pub(crate) struct Hosts {
 
 impl Hosts {
     pub fn check<B>(&self, Channel { via, is_tls }: Channel, request: &Request<B>) -> Result<(), Problem> {
-        let (uri, headers) = (request.uri(), request.headers());
+        let uri = request.uri();
+        let headers = request.headers();
         if !is_tls && !self.insecure && !matches!(via, Via::Socket | Via::Loopback) {
             return Err(tls_required(headers));
         }
@@ -201,7 +202,8 @@ mod tests {
 
     #[test]
     fn plain_http_from_the_network_needs_the_insecure_setting() {
-        let (network, plain) = (Channel { via: Via::Network, is_tls: false }, request("localhost", None));
+        let network = Channel { via: Via::Network, is_tls: false };
+        let plain = request("localhost", None);
         assert_eq!(hosts(true).check(network, &plain).unwrap_err().kind(), Kind::TlsRequired);
         assert!(Hosts { insecure: true, ..hosts(true) }.check(network, &plain).is_ok());
         assert!(hosts(true).check(Channel { via: Via::Socket, is_tls: false }, &plain).is_ok());

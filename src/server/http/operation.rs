@@ -538,7 +538,8 @@ impl Operation {
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;
         let node = if self.hands_over && has_clock { with_session(&api.node, clock.clone()) } else { api.node.clone() };
-        let (headers, upgrade) = (parts.headers, parts.extensions.get().cloned());
+        let headers = parts.headers;
+        let upgrade = parts.extensions.get().cloned();
         let mut seen = clock.clone();
         let asked = ParsedRequest {
             operation: self,
@@ -614,7 +615,8 @@ pub(crate) fn answer(clock: &SessionToken, body: &impl Serialize) -> Raw {
 
 /// Like [`answer`], for a body that contains the clock. `body` gets its text.
 pub(crate) fn answer_with_clock<T: Serialize>(clock: &SessionToken, body: impl FnOnce(&str) -> T) -> Raw {
-    let (clock_text, mut text) = (clock.to_string(), Vec::with_capacity(USUAL_ANSWER_BYTES));
+    let clock_text = clock.to_string();
+    let mut text = Vec::with_capacity(USUAL_ANSWER_BYTES);
     if serde_json::to_writer(&mut text, &body(&clock_text)).is_err() {
         text.clear();
     }

@@ -119,7 +119,8 @@ impl Problem {
     /// The complete HTTP answer to a request that no handler gets. The connection ends after it. It has no clock,
     /// because an empty clock would make the client forget its session.
     pub(crate) fn last_answer(&self) -> String {
-        let (status, body) = (self.status(), self.body(""));
+        let status = self.status();
+        let body = self.body("");
         let headers = format!("content-type: {MEDIA_TYPE}\r\ncontent-length: {}\r\nconnection: close", body.len());
         let advice = if self.kind == Kind::Busy { "retry-after: 1\r\n" } else { "" };
         format!("HTTP/1.1 {status}\r\n{advice}{headers}\r\n\r\n{body}")

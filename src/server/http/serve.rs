@@ -107,12 +107,15 @@ impl Api {
         });
         use_metrics(&node.alerts(), &metrics);
         // Requests hold the other permits only for a moment.
-        let (watches, waiting, open) = (pools.watches.clone(), pools.long_polls.clone(), sockets.clone());
+        let watches = pools.watches.clone();
+        let waiting = pools.long_polls.clone();
+        let open = sockets.clone();
         watch_limits(&node.alerts(), move || {
             [watches.usage(Limit::HttpWatches), waiting.usage(Limit::WaitingRequests), open.usage()].concat()
         });
         let (rates, woken) = Default::default();
-        let (withdrawals, is_consul) = (tokio::sync::broadcast::Sender::new(WITHDRAWALS_MAX), false);
+        let withdrawals = tokio::sync::broadcast::Sender::new(WITHDRAWALS_MAX);
+        let is_consul = false;
         Self {
             node,
             options,
@@ -165,13 +168,17 @@ pub(crate) async fn serve_within(
     let consul = consul.map(|listener| (listener, pools.split_for_consul()));
     let api = Api::new(node, tcp.local_addr()?, options, pools, stopping);
     let listeners = (tcp.into_std()?, unix.map(UnixListener::into_std).transpose()?);
-    let (supervisor, mut threads) = (api.node.data().supervisor().clone(), Vec::new());
+    let supervisor = api.node.data().supervisor().clone();
+    let mut threads = Vec::new();
     if let Some((listener, pools)) = consul {
-        let (api, listener) = (api.for_consul(listener.local_addr()?, pools), listener.into_std()?);
+        let api = api.for_consul(listener.local_addr()?, pools);
+        let listener = listener.into_std()?;
         threads.push(spawn(&supervisor, "consul", move || front::run((listener, None), api))?);
     }
     if let Some(listeners) = dns {
-        let (node, domain, stopping) = (api.node.clone(), api.options.dns_domain.clone(), api.stopping.clone());
+        let node = api.node.clone();
+        let domain = api.options.dns_domain.clone();
+        let stopping = api.stopping.clone();
         threads.push(spawn(&supervisor, "dns", move || dns::run(&node, listeners, domain, stopping))?);
     }
     threads.push(spawn(&supervisor, "api", move || front::run(listeners, api))?);

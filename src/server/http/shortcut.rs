@@ -36,7 +36,8 @@ impl Shortcut {
         let Some(mut state) = self.state.try_lock().filter(|state| state.open_from <= start) else {
             return Poll::Ready(None);
         };
-        let (polled, took) = (request.poll(cx), start.elapsed());
+        let polled = request.poll(cx);
+        let took = start.elapsed();
         state.note(start, took, self.slow, self.part);
         polled.map(Some)
     }

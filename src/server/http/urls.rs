@@ -99,7 +99,8 @@ impl Api {
         let members =
             if ca.is_none() || self.node.keys().has_key() { self.node.cluster().status().members } else { vec![] };
         // Peers have tested only their own port at an observed address, so the best other URL stays first.
-        let (mut own, observed) = (self.options.public(self.bound), self.node.cluster().observed_hosts());
+        let mut own = self.options.public(self.bound);
+        let observed = self.node.cluster().observed_hosts();
         let second = own.len().min(self.options.names.len().max(1));
         own.splice(
             second..second,
@@ -178,7 +179,8 @@ mod tests {
         assert!(!url(&options, "0.0.0.0:7117").contains("//0.0.0.0"));
         options.insecure = true;
         assert_eq!(url(&options, "10.0.0.5:7117"), "http://10.0.0.5:7117");
-        (options.insecure, options.names) = (false, vec!["db.example.com:443".parse().unwrap()]);
+        options.insecure = false;
+        options.names = vec!["db.example.com:443".parse().unwrap()];
         assert_eq!(url(&options, "0.0.0.0:7117"), "https://db.example.com:443");
     }
 

@@ -126,7 +126,8 @@ pub(crate) fn inbox_item(delivery: Delivery, position: &Position) -> InboxItem {
     let position = position.to_string();
     match delivery {
         Delivery::Message(message) => {
-            let (id, at_ms) = (message.id, message.at_ms);
+            let id = message.id;
+            let at_ms = message.at_ms;
             let OutgoingMessage { from, to, priority, body, kind, token, .. } = message.outgoing;
             InboxItem::Message(InboxMessage {
                 id,

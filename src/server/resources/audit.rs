@@ -108,7 +108,9 @@ async fn conflict(req: &ApiRequest) -> Result<Option<String>, Problem> {
     if prefix.len() == ID_LEN {
         return Ok(Some(prefix));
     }
-    let (node, of, start) = (req.node.clone(), req.params.text(&NODE).map(str::to_owned), prefix.clone());
+    let node = req.node.clone();
+    let of = req.params.text(&NODE).map(str::to_owned);
+    let start = prefix.clone();
     // The search may read a whole audit. It runs on a separate thread, so that it does not block other requests.
     let found = tokio::task::spawn_blocking(move || conflicts_with_prefix(&node, of.as_deref(), &start)).await;
     let lost = |_| Problem::new(Kind::Internal, "the search for the id ended without a result");
@@ -190,7 +192,8 @@ async fn signed_heads(req: ApiRequest) -> HandlerResult<AuditAnchors> {
 }
 
 async fn patterns(req: ApiRequest) -> HandlerResult<Patterns> {
-    let (from, until) = (req.params.integer(&SINCE).unwrap_or(0), req.params.integer(&UNTIL).unwrap_or(u64::MAX));
+    let from = req.params.integer(&SINCE).unwrap_or(0);
+    let until = req.params.integer(&UNTIL).unwrap_or(u64::MAX);
     Ok(req.node.audit().patterns(Window::new(from, until)))
 }
 
@@ -210,7 +213,8 @@ async fn export(req: ApiRequest) -> HandlerResult {
 async fn import(req: ApiRequest) -> HandlerResult<AuditImported> {
     let Imported { node, signed_heads, report, .. } = req.node.audit().import(req.received()?.text()?)?;
     let Report { records, proven, later, .. } = report;
-    let (node, signed_heads) = (node.to_string(), signed_heads.len());
+    let node = node.to_string();
+    let signed_heads = signed_heads.len();
     Ok(AuditImported { node, records, anchors: signed_heads, proven, later })
 }
 

@@ -41,7 +41,8 @@ async fn write(req: ApiRequest) -> HandlerResult<Receipt> {
 /// Reads a batch, and checks that the caller may write each of its documents.
 pub(super) fn writes_of(received: &Received, params: &Params, caller: &Caller) -> HandlerResult<Vec<DocumentWrite>> {
     let batch: wire::Batch = received.object()?;
-    let (upsert, diff) = (params.flag(&UPSERT), params.flag(&DIFF));
+    let upsert = params.flag(&UPSERT);
+    let diff = params.flag(&DIFF);
     let writes: Vec<_> = batch.writes.0.into_iter().map(|write| write.write(upsert, diff)).collect();
     if writes.is_empty() {
         return Err(Problem::new(Kind::BadJson, "the batch holds no writes: give at least one"));

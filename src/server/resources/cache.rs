@@ -108,7 +108,9 @@ async fn read(req: ApiRequest) -> HandlerResult<CacheHit> {
 }
 
 async fn lookup(req: ApiRequest, CacheLookup { key, lease_ms, wait_ms }: CacheLookup) -> HandlerResult<CacheAnswer> {
-    let (cache, key, length) = (req.node.cache(), Key::new(req.name(), &key)?, Duration::from_millis(lease_ms));
+    let cache = req.node.cache();
+    let key = Key::new(req.name(), &key)?;
+    let length = Duration::from_millis(lease_ms);
     if !(LEASE_MIN..=LEASE_MAX).contains(&length) {
         return Err(Problem::new(
             Kind::BadEntry,
@@ -121,7 +123,8 @@ async fn lookup(req: ApiRequest, CacheLookup { key, lease_ms, wait_ms }: CacheLo
         None => {
             let token = req.caller.token().map(|token| token.id.as_str());
             let _permit = (wait_ms > 0).then(|| req.api.pools.lookups.try_enter_as(token)).transpose()?;
-            let (withdrawn, wait) = (withdrawn(&req), req.wait(wait_ms).await?);
+            let withdrawn = withdrawn(&req);
+            let wait = req.wait(wait_ms).await?;
             either(cache.lookup(&key, length, wait), withdrawn).await.unwrap_or(Lookup::Busy)
         }
     };
@@ -140,7 +143,8 @@ async fn lookup(req: ApiRequest, CacheLookup { key, lease_ms, wait_ms }: CacheLo
 }
 
 async fn store(req: ApiRequest, entry: CacheEntry) -> HandlerResult<CacheStored> {
-    let (cache, key) = (req.node.cache(), Key::new(req.name(), &entry.key)?);
+    let cache = req.node.cache();
+    let key = Key::new(req.name(), &entry.key)?;
     let mut options = EntryOptions::default().replicate(entry.replicate);
     if let Some(ttl_ms) = entry.ttl_ms {
         options = options.ttl(Duration::from_millis(ttl_ms))?;

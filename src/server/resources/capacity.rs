@@ -138,7 +138,8 @@ impl From<CapacityError> for Problem {
 
 fn capacity_of(capacity: capacity::Capacity) -> Capacity {
     let (placements, void) = capacity.placements();
-    let (free, used) = (capacity.escrow.free(), capacity.used());
+    let free = capacity.escrow.free();
+    let used = capacity.used();
     let capacity::Capacity { worker, escrow, stale, .. } = capacity;
     let rights = escrow.rights.into_iter().map(|(replica, right)| (replica, right.amounts)).collect();
     Capacity { worker, limits: escrow.limits, free, used, rights, placements, void, stale }

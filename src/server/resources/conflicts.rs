@@ -183,7 +183,8 @@ async fn undo(req: ApiRequest, body: folkmoot_contract::Undo) -> HandlerResult {
 }
 
 async fn ledger(req: ApiRequest) -> HandlerResult {
-    let (document, limit) = (req.params.text(&DOCUMENT), req.params.limit());
+    let document = req.params.text(&DOCUMENT);
+    let limit = req.params.limit();
     document.map_or(Ok(()), |document| req.caller.check_document(document))?;
     let wanted = |name: &str| document.map_or_else(|| req.caller.has_document(name), |document| name == document);
     let behind = !req.node.conflicts().wait_until_current(DETECTION_WAIT).await;

@@ -184,7 +184,8 @@ fn answer_read(
     let unchanged =
         tag_tells_all && if_none_match.is_some_and(|condition| condition::matches(&condition, &resolved.etag));
     let Raw(mut response) = answer_with_clock(&clock, |clock| {
-        let (collection, clock) = (Some(address.collection().to_owned()), Some(clock.to_owned()));
+        let collection = Some(address.collection().to_owned());
+        let clock = Some(clock.to_owned());
         (!unchanged).then(|| Document { collection, clock, ..wire::document(address.id(), resolved) })
     });
     if unchanged {
@@ -266,7 +267,8 @@ async fn decide(req: &ApiRequest, write: &DocumentWrite, token: Option<u64>) -> 
 
 async fn list(req: ApiRequest) -> HandlerResult {
     check_collection(req.name())?;
-    let (prefix, after) = (req.params.text(&PREFIX).unwrap_or(""), req.params.after());
+    let prefix = req.params.text(&PREFIX).unwrap_or("");
+    let after = req.params.after();
     req.caller.check_all(&format!("{}/{prefix}", req.name()))?;
     let warning = req.node.lacks_data().map(str::to_owned);
     if find::is_search(&req) {

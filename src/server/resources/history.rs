@@ -95,7 +95,8 @@ pub(crate) async fn read(req: &ApiRequest, at: &Moment) -> HandlerResult {
         detail.push(format!("`folkmoot history {address}` lists its versions"));
         return Err(Problem::new(Kind::NotFound, detail.join("; ")).with("coverage", json!(coverage)).seen(clock));
     };
-    let (collection, coverage) = (Some(address.collection().to_owned()), Some(Box::new(coverage)));
+    let collection = Some(address.collection().to_owned());
+    let coverage = Some(Box::new(coverage));
     let document = wire::document(address.id(), resolved);
     Ok(answer(&clock, &Document { collection, clock: Some(clock.to_string()), coverage, ..document }))
 }
@@ -106,7 +107,8 @@ pub(crate) async fn list(req: &ApiRequest, prefix: &str, at: &Moment) -> Handler
         req.node.history().list(req.name(), prefix, req.params.after(), req.params.limit(), at).await?;
     let items = items.into_iter().map(|(id, resolved)| wire::document(&id, resolved)).collect();
     let clock = req.clock_now();
-    let (coverage, findings) = (Some(coverage), Findings::default());
+    let coverage = Some(coverage);
+    let findings = Findings::default();
     Ok(answer(&clock, &Listing { items, next, clock: clock.to_string(), coverage, findings }))
 }
 
@@ -125,7 +127,8 @@ fn first_moment(req: &ApiRequest) -> HandlerResult<Moment> {
 }
 
 async fn changes(req: ApiRequest) -> HandlerResult<RecentChanges> {
-    let (from, selection) = (first_moment(&req)?, selection(req.params.text(&DOCUMENTS).unwrap_or("*"))?);
+    let from = first_moment(&req)?;
+    let selection = selection(req.params.text(&DOCUMENTS).unwrap_or("*"))?;
     let after = req.params.text(&AFTER_CHANGE).map(last_change).transpose()?;
     req.caller.check_any(&selection.prefix)?;
     req.wait_for_others().await?;
@@ -139,7 +142,8 @@ fn last_change(next: &str) -> HandlerResult<(Time, &str)> {
 }
 
 async fn diff(req: ApiRequest) -> HandlerResult<Diff> {
-    let (from, to) = (first_moment(&req)?, moment(&req, &TO)?.unwrap_or(Moment::Now));
+    let from = first_moment(&req)?;
+    let to = moment(&req, &TO)?.unwrap_or(Moment::Now);
     let after = req.params.text(&AFTER).map(str::to_owned);
     let selection = Selection { after, ..selection(req.params.text(&DOCUMENTS).unwrap_or("*"))? };
     req.caller.check_selection(&selection)?;

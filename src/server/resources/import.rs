@@ -65,7 +65,8 @@ async fn import(req: ApiRequest) -> HandlerResult {
         .try_for_each(|(at, name)| req.caller.check_document(name).map_err(|error| error.at(at)))?;
     let restored = stream::iter(documents).map(|document| restore(&req, document)).buffered(AT_ONCE);
     let restored: Vec<Result<Vec<String>, Problem>> = restored.collect().await;
-    let (mut refused, mut kept) = (Vec::new(), Vec::new());
+    let mut refused = Vec::new();
+    let mut kept = Vec::new();
     let count = names.len();
     for (index, (document, restored)) in names.into_iter().zip(restored).enumerate() {
         match restored {
@@ -74,7 +75,8 @@ async fn import(req: ApiRequest) -> HandlerResult {
             // The node itself failed, and would fail for the next document, too. Other documents may be written.
             Err(problem) if OF_THE_NODE.contains(&problem.kind()) => return Err(problem.with(APPLIED, true)),
             Err(problem) => {
-                let (cause, partial) = (problem.detail().to_owned(), problem.has_member(PARTIAL));
+                let cause = problem.detail().to_owned();
+                let partial = problem.has_member(PARTIAL);
                 refused.push(RefusedDocument { index, document, cause, partial });
             }
         }

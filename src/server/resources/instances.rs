@@ -117,7 +117,8 @@ pub(crate) async fn started(node: &Node) {
 
 /// Waits until the index of `part` differs from `index`, the time is over, or the API stops.
 pub(crate) async fn changed(api: &Api, part: CatalogPart<'_>, index: u64, wait: Duration) {
-    let (instances, mut stopping) = (api.node.instances(), api.stopping.clone());
+    let instances = api.node.instances();
+    let mut stopping = api.stopping.clone();
     tokio::select! {
         _ = tokio::time::timeout(wait, instances.changed(part, index)) => {}
         _ = stopping.wait_for(|stopping| *stopping) => {}
@@ -180,7 +181,9 @@ async fn events(req: ApiRequest) -> HandlerResult<ServiceEvents> {
 
 /// The service, the node and the id in the request. Checks that the caller has access to this instance.
 fn named(req: &ApiRequest) -> HandlerResult<(&str, &str, &str)> {
-    let (service, node, id) = (req.name(), req.params.text(&NODE).unwrap_or(req.node.name()), req.second_name());
+    let service = req.name();
+    let node = req.params.text(&NODE).unwrap_or(req.node.name());
+    let id = req.second_name();
     req.caller.check_document(&format!("{INSTANCES}/{service}/{node}/{id}"))?;
     Ok((service, node, id))
 }

@@ -76,7 +76,8 @@ async fn add(req: ApiRequest) -> HandlerResult {
         Some(Value::String(text)) => Ok(Some(text)),
         Some(_) => Err(Problem::new(Kind::BadItem, format!("`{name}` must be a string, or be left out"))),
     };
-    let (id, broadcast) = (text("id")?, text("broadcast")?);
+    let id = text("id")?;
+    let broadcast = text("broadcast")?;
     if let Some(unknown) = fields.keys().find(|name| !FIELDS.contains(&name.as_str())) {
         let shown: String = unknown.chars().take(80).collect();
         let detail = format!("`{shown}` is not a field of an item: it takes id, broadcast, {}", FIELDS.join(", "));
@@ -138,7 +139,8 @@ fn options(question: &KnowledgeQuestion) -> Result<Options, Problem> {
 }
 
 async fn similar(req: ApiRequest, question: KnowledgeQuestion) -> HandlerResult<KnowledgeSimilar> {
-    let (knowledge, options) = (knowledge_of(&req), options(&question)?);
+    let knowledge = knowledge_of(&req);
+    let options = options(&question)?;
     let item = match question {
         KnowledgeQuestion { id: Some(id), kind: None, content: None, embedding: None, .. } => knowledge.get(&id)?,
         KnowledgeQuestion { id: None, kind: Some(kind), content: Some(content), embedding, .. } => {

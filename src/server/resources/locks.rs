@@ -76,14 +76,17 @@ pub(crate) fn operations(api: &mut Operations) {
 
 async fn acquire(req: ApiRequest, LockRequest { holder, lease_ms, wait_ms, request }: LockRequest) -> HandlerResult {
     let withdrawn = withdrawn(&req);
-    let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
-    let (lock, id) = (req.node.lock(req.name()), request.as_deref().map(request_id).transpose()?);
+    let lease = Duration::from_millis(lease_ms);
+    let wait = req.wait(wait_ms).await?;
+    let lock = req.node.lock(req.name());
+    let id = request.as_deref().map(request_id).transpose()?;
     let grant = acquire_for_client(&lock, id, &holder, lease, wait, || req.client_left(), withdrawn).await?;
     // With a request id, keep the grant if the client disconnects: it can repeat the request at any node.
     if request.is_none() || req.caller.check_current(&req.node).is_err() {
         req.undo_if_left(release_unseen(lock, grant.token)).await?;
     }
-    let (clock, writes_may_be_missing) = (grant.clock.to_string(), grant.writes_may_be_missing);
+    let clock = grant.clock.to_string();
+    let writes_may_be_missing = grant.writes_may_be_missing;
     Ok(answer(&req.clock_with(&grant.clock), &LockGrant { clock, writes_may_be_missing, ..granted(grant) }))
 }
 
@@ -123,7 +126,8 @@ async fn read(req: ApiRequest) -> HandlerResult<folkmoot_contract::Lock> {
 }
 
 async fn list(req: ApiRequest) -> HandlerResult<Locks> {
-    let (search, only_plain) = (req.params.text(&SEARCH).unwrap_or_default(), req.params.flag(&PLAIN));
+    let search = req.params.text(&SEARCH).unwrap_or_default();
+    let only_plain = req.params.flag(&PLAIN);
     let is_plain = |name: &str| name.split_once('/').is_none_or(|(first, _)| !Property::OwnDecisions.holds_for(first));
     let is_visible = |name: &str| {
         name.contains(search) && (!only_plain || is_plain(name)) && req.caller.has_document(&document_of_lock(name))

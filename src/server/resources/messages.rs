@@ -75,9 +75,11 @@ pub(crate) fn operations(api: &mut Operations) {
 
 async fn send(req: ApiRequest, message: NewMessage) -> HandlerResult {
     let NewMessage { to, body, from, priority, ttl_ms, id, task } = message;
-    let (from, to) = (from.unwrap_or_else(|| ANONYMOUS.to_owned()), Recipient::from(to.as_str()));
+    let from = from.unwrap_or_else(|| ANONYMOUS.to_owned());
+    let to = Recipient::from(to.as_str());
     check_sender(&req.caller, task.as_deref(), &to)?;
-    let (priority, token) = (priority.unwrap_or_default(), token_name(&req));
+    let priority = priority.unwrap_or_default();
+    let token = token_name(&req);
     let outgoing = OutgoingMessage { from, to, task, priority, body, ttl_ms, id, token, ..OutgoingMessage::default() };
     Ok(sent(&req, req.node.messages().send(&outgoing, req.durability()).await?))
 }
@@ -92,10 +94,12 @@ pub(crate) fn token_name(req: &ApiRequest) -> Option<String> {
 
 async fn read(req: ApiRequest) -> HandlerResult<InboxPage> {
     let groups = req.params.text(&GROUPS).unwrap_or_default().split(',').filter(|group| !group.is_empty());
-    let (groups, task) = (groups.map(str::to_owned).collect(), req.params.text(&TASK).map(str::to_owned));
+    let groups = groups.map(str::to_owned).collect();
+    let task = req.params.text(&TASK).map(str::to_owned);
     let inbox = Inbox { name: req.name().to_owned(), groups, task };
     check_receiver(&req.caller, &inbox)?;
-    let (messages, since) = (for_caller(&req.node, &req.caller), since(&req)?);
+    let messages = for_caller(&req.node, &req.caller);
+    let since = since(&req)?;
     if let Some(wait_ms @ 1..) = req.params.integer(&MESSAGE_WAIT_MS) {
         let wait = req.wait(wait_ms).await?;
         let events = messages.subscribe(inbox.clone(), since.clone())?;

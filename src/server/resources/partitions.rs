@@ -42,7 +42,8 @@ async fn list(req: ApiRequest) -> HandlerResult<Partitions> {
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Partition> {
-    let (node, id) = (&req.node, req.name());
+    let node = &req.node;
+    let id = req.name();
     node.conflicts().wait_until_current(DETECTION_WAIT).await;
     node.partitions().get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()).into())
 }

@@ -83,7 +83,8 @@ fn described(req: &ApiRequest, collection: &str) -> CollectionSchema {
         Origin::Builtin => "builtin",
         Origin::Inferred => "inferred",
     };
-    let (collection, origin) = (collection.to_owned(), origin.to_owned());
+    let collection = collection.to_owned();
+    let origin = origin.to_owned();
     CollectionSchema { collection, origin, definition: schema.to_json(), clock: None }
 }
 

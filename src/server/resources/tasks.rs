@@ -180,7 +180,8 @@ pub(crate) fn operations(api: &mut Operations) {
 
 async fn list(req: ApiRequest) -> HandlerResult<Tasks> {
     let state = req.params.text(&STATE).and_then(|name| name.parse().ok());
-    let (queue, prefix) = (req.params.text(&QUEUE), req.params.text(&PREFIX).unwrap_or_default());
+    let queue = req.params.text(&QUEUE);
+    let prefix = req.params.text(&PREFIX).unwrap_or_default();
     let filter = TaskFilter { queue, state, blocked: req.params.text(&STATE) == Some(BLOCKED), prefix };
     Ok(req.node.tasks().list(filter, req.params.after(), req.params.limit())?.into())
 }
@@ -194,7 +195,8 @@ async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) 
         return Err(Problem::new(Kind::BadJson, format!("give 1 to {AWAITED_TASKS_MAX} `ids` in each request")));
     }
     // The waits of a whole program share this request, so one bad id must not fail the others.
-    let (mut allowed, mut refused) = (BTreeSet::new(), BTreeMap::new());
+    let mut allowed = BTreeSet::new();
+    let mut refused = BTreeMap::new();
     for id in ids {
         match address(&id).map_err(Problem::from).and_then(|it| req.caller.check_document(it.as_str())) {
             Ok(()) => _ = allowed.insert(id),
@@ -203,7 +205,8 @@ async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) 
             }
         }
     }
-    let (tasks, withdrawn) = (req.node.tasks(), withdrawn(&req));
+    let tasks = req.node.tasks();
+    let withdrawn = withdrawn(&req);
     let wait = req.wait(if refused.is_empty() { wait_ms } else { 0 }).await?;
     let ids = tokio::select! {
         biased;
@@ -213,7 +216,8 @@ async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) 
         () = withdrawn => Vec::new(),
     };
     req.caller.check_current(&req.node)?;
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     for id in &ids {
         // These waits do not add up, because each counts from the end of its task.
         let Some(task) = tasks.get_with_writes(id).await.ok().filter(|task| task.state.is_finished()) else { continue };
@@ -261,7 +265,9 @@ pub(super) fn note_contact(req: &ApiRequest, worker: &str, host: Option<&str>) {
 }
 
 async fn undo_if_left(req: &ApiRequest, claim: &Claim) -> HandlerResult<()> {
-    let (tasks, id, token) = (req.node.tasks(), claim.task.id.clone(), claim.grant.token);
+    let tasks = req.node.tasks();
+    let id = claim.task.id.clone();
+    let token = claim.grant.token;
     req.undo_if_left(async move { _ = tasks.end(&id, token, &Ended::GivenBack).await }).await
 }
 
@@ -366,7 +372,8 @@ async fn retry_queue(req: ApiRequest, QueueRetry { after }: QueueRetry) -> Handl
 
 async fn push(req: ApiRequest, spec: TaskSpec) -> HandlerResult {
     if spec.queue != QUEUE_DEFAULT && spec.queue != req.name() {
-        let (named, path) = (&spec.queue, req.name());
+        let named = &spec.queue;
+        let path = req.name();
         let detail = format!("the body names the queue `{named}`, but the path names `{path}`; nothing was written");
         return Err(Problem::new(Kind::BadTask, detail));
     }
@@ -392,7 +399,8 @@ async fn claim_next_unless(
     QueueClaimRequest { worker, lease_ms, wait_ms, host }: QueueClaimRequest,
     stop: impl Future<Output = ()> + Send,
 ) -> HandlerResult<QueueClaim> {
-    let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
+    let lease = Duration::from_millis(lease_ms);
+    let wait = req.wait(wait_ms).await?;
     host.iter().chain([&worker]).try_for_each(|name| check_worker(name))?;
     let queue = req.node.queue(req.name());
     let mut claiming = std::pin::pin!(queue.claim_unless(&worker, lease, wait, stop));

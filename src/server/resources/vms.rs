@@ -123,7 +123,8 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 async fn list(req: ApiRequest) -> HandlerResult<Vms> {
-    let (condition, search) = (req.params.text(&CONDITION), req.params.text(&SEARCH).unwrap_or_default());
+    let condition = req.params.text(&CONDITION);
+    let search = req.params.text(&SEARCH).unwrap_or_default();
     let is_wanted = |vm: &Vm| {
         let mut names = [&vm.id].into_iter().chain(&vm.host).chain(&vm.running_on);
         condition.is_none_or(|name| name == vm.condition.name()) && names.any(|name| name.contains(search))
@@ -145,10 +146,12 @@ async fn create(req: ApiRequest, spec: VmSpec) -> HandlerResult<Receipt> {
 
 async fn run(req: ApiRequest, request: VmRunRequest) -> HandlerResult<VmRun> {
     let VmRunRequest { worker, lease_ms, wait_ms, supervisor } = request;
-    let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
+    let lease = Duration::from_millis(lease_ms);
+    let wait = req.wait(wait_ms).await?;
     let vms = req.node.vms();
     let run = vms.run_as(caller(supervisor), req.name(), &worker, lease, wait).await?;
-    let (id, token) = (req.name().to_owned(), run.grant.token);
+    let id = req.name().to_owned();
+    let token = run.grant.token;
     // No person reports this stop, so a VM with manual failover must stay with the worker.
     req.undo_if_left(async move { _ = vms.stop_as(VmCaller::Supervisor, &id, &worker, token).await }).await?;
     Ok(granted((run.grant, run.failover)))

@@ -111,7 +111,9 @@ async fn watch(req: ApiRequest) -> HandlerResult {
         Some(from) => after_replay(&req, &from, start, live).await?,
         None => live,
     };
-    let (permit, node, caller) = (req.turn.take(), req.node.clone(), req.caller.clone());
+    let permit = req.turn.take();
+    let node = req.node.clone();
+    let caller = req.caller.clone();
     // This task reads the changes. The connection thread only forwards the finished events.
     let (sender, mut receiver) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -147,7 +149,9 @@ async fn after_replay(
     start: Position,
     live: BoxStream<'static, Bytes>,
 ) -> HandlerResult<BoxStream<'static, Bytes>> {
-    let (budget, stopping, caller) = (req.api.pools.events.clone(), req.api.stopping.clone(), req.caller.clone());
+    let budget = req.api.pools.events.clone();
+    let stopping = req.api.stopping.clone();
+    let caller = req.caller.clone();
     let prefix = req.params.text(&PREFIX).unwrap_or("");
     let (changes, coverage) = replay_of(req.node.data(), move |name| caller.has_document(name), prefix, from).await?;
     let events = async_stream::stream! {
@@ -193,7 +197,8 @@ type Changes = BoxStream<'static, Result<(Position, String), String>>;
 
 impl Subject {
     fn of(req: &ApiRequest) -> Result<Self, Problem> {
-        let (prefix, conflicts) = (req.params.text(&PREFIX).unwrap_or(""), req.params.flag(&CONFLICTS));
+        let prefix = req.params.text(&PREFIX).unwrap_or("");
+        let conflicts = req.params.flag(&CONFLICTS);
         let interest = req.params.text(&WHERE).map(|filter| interest(req, prefix, filter)).transpose()?;
         match &interest {
             Some(interest) => req.caller.check_any(&interest.prefix)?,
@@ -335,7 +340,8 @@ impl AsRef<[u8]> for Unsent {
 
 /// A live change has a position, and a replayed change has a time.
 fn event(address: &Address, document: Option<ResolvedDocument>, id: Option<Position>, at: Option<Time>) -> String {
-    let (collection, position) = (address.collection().to_owned(), id.map(|id| id.to_string()).unwrap_or_default());
+    let collection = address.collection().to_owned();
+    let position = id.map(|id| id.to_string()).unwrap_or_default();
     match document.map(|resolved| wire::document(address.id(), resolved)) {
         Some(document) => named("put", id, &DocumentPut { collection, document, at, position }),
         None => named("delete", id, &DocumentDeleted { collection, id: address.id().to_owned(), at, position }),
@@ -343,7 +349,9 @@ fn event(address: &Address, document: Option<ResolvedDocument>, id: Option<Posit
 }
 
 fn of_filter(collection: &str, event: FilterEvent, id: Position) -> String {
-    let (collection, position, at) = (collection.to_owned(), id.to_string(), Some(id));
+    let collection = collection.to_owned();
+    let position = id.to_string();
+    let at = Some(id);
     match event.map(wire::document) {
         FilterEvent::Enter { document, .. } => {
             named("enter", at, &DocumentPut { collection, document, at: None, position })

@@ -169,7 +169,9 @@ async fn undrain(req: ApiRequest) -> HandlerResult<Receipt> {
 }
 
 async fn assign(req: ApiRequest, WorkNeeds { needs, labels, by, limit }: WorkNeeds) -> HandlerResult<Assignment> {
-    let (workers, needs, limit) = (req.node.workers(), Needs { needs, labels }, limit.min(CANDIDATES_MAX));
+    let workers = req.node.workers();
+    let needs = Needs { needs, labels };
+    let limit = limit.min(CANDIDATES_MAX);
     Ok(match by {
         Some(ranking) => workers.assign_by(&needs, &ranking, limit).await?,
         None => workers.assign(&needs, limit)?,

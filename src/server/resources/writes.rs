@@ -118,7 +118,9 @@ impl Part<'_> {
 }
 
 fn answer(req: &ParsedRequest, parts: &[Option<Part<'_>>], outcomes: SharedOutcomes, started: Instant) -> Raw {
-    let (SharedOutcomes { each, token }, took, mut shows_state) = (outcomes, started.elapsed(), false);
+    let SharedOutcomes { each, token } = outcomes;
+    let took = started.elapsed();
+    let mut shows_state = false;
     let result_of = |(outcome, part): (WriteOutcome, &Option<Part<'_>>)| {
         let part = part.as_ref()?;
         let result = match (outcome, &token) {

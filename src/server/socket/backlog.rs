@@ -44,7 +44,8 @@ pub(super) async fn describe(subscriber: &Subscriber) -> SocketClient {
 }
 
 async fn count_unread(subscriber: &Subscriber, inbox: &Inbox, mut position: Position) -> usize {
-    let (messages, mut count) = (for_caller(&subscriber.api.node, &subscriber.caller), 0);
+    let messages = for_caller(&subscriber.api.node, &subscriber.caller);
+    let mut count = 0;
     while let Ok(page) = messages.read(inbox, &position, COUNTED_MAX - count).await {
         count += page.messages().count();
         if !page.more || count >= COUNTED_MAX {

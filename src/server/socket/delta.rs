@@ -67,7 +67,8 @@ struct Chunk {
 
 impl Deltas {
     pub fn new(pool: DeltaPool) -> Self {
-        let (hasher, bases) = (RandomState::new(), LruCache::unbounded());
+        let hasher = RandomState::new();
+        let bases = LruCache::unbounded();
         Self { pool, hasher, bases, client_bytes: 0, unsent: None, forgotten: BTreeSet::new() }
     }
 
@@ -148,7 +149,8 @@ impl Deltas {
 
 fn difference(old: &[Chunk], new: &[Chunk], text: &str) -> Vec<DeltaPart> {
     let first: HashMap<u64, usize> = old.iter().enumerate().rev().map(|(index, chunk)| (chunk.hash, index)).collect();
-    let (mut parts, mut next) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut next = 0;
     for chunk in new {
         // Among equal chunks, prefer the one that continues the last copy.
         let continues = old.get(next).is_some_and(|old| old.hash == chunk.hash);
@@ -177,8 +179,10 @@ mod tests {
     fn the_client_rebuilds_each_version_although_events_are_dropped_and_memory_is_short() {
         const MEMORY: usize = 1_500;
         let pool = DeltaPool { free: Arc::new(Semaphore::new(MEMORY)), ..DeltaPool::default() };
-        let (mut deltas, mut rng) = (Deltas::new(pool.clone()), StdRng::seed_from_u64(1));
-        let (mut values, mut texts) = ([const { String::new() }; 4], HashMap::<String, String>::new());
+        let mut deltas = Deltas::new(pool.clone());
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut values = [const { String::new() }; 4];
+        let mut texts = HashMap::<String, String>::new();
         let mut copies = 0;
         for _ in 0..600 {
             let id = rng.random_range(0..values.len());
@@ -190,7 +194,8 @@ mod tests {
             value.insert_str(value.floor_char_boundary(rng.random_range(0..=value.len())), &added);
             let fields = [("text".to_owned(), value.as_str().into())].into_iter().collect();
             let document = Document { id: id.to_string(), fields, ..Document::default() };
-            let (name, wanted) = (format!("c/{id}"), wire::text(&document));
+            let name = format!("c/{id}");
+            let wanted = wire::text(&document);
             let put = DocumentPut { collection: "c".to_owned(), document, at: None, position: String::new() };
             let delta = deltas.encode(&mut SubscriptionEvent::Put(put)).unwrap_or_default();
             if rng.random_ratio(1, 5) {

@@ -144,7 +144,8 @@ fn docs(node: &Node, interest: &Interest, since: Option<&str>) -> Result<(String
     let (start, events) = watch_interest(node.data(), interest, since.map(parse).transpose()?)?;
     let collection = collection_of(&interest.prefix).to_owned();
     let convert = move |(position, event): (Position, FilterEvent)| {
-        let (collection, position) = (collection.clone(), position.to_string());
+        let collection = collection.clone();
+        let position = position.to_string();
         match event.map(wire::document) {
             FilterEvent::Enter { document, .. } => {
                 SubscriptionEvent::Enter(DocumentPut { collection, document, at: None, position })
@@ -232,7 +233,8 @@ fn messages(node: &Node, caller: &Caller, inbox: &Inbox, since: Option<&str>) ->
 /// A position is the hash of the last list. So it is valid at every node.
 fn alerts(api: Arc<Api>, since: Option<&str>) -> (String, Events) {
     let first = since.unwrap_or(UNSYNCED).to_owned();
-    let (mut is_synced, mut sent) = (!first.starts_with(UNSYNCED), first.trim_start_matches(UNSYNCED).to_owned());
+    let mut is_synced = !first.starts_with(UNSYNCED);
+    let mut sent = first.trim_start_matches(UNSYNCED).to_owned();
     let events = async_stream::stream! {
         loop {
             let list = api.sockets.alerts.current(&api.node);

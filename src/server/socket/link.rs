@@ -150,7 +150,8 @@ impl Link {
         let unpaid = &mut self.socket.get_mut().unpaid_bytes;
         let bytes = unpaid.saturating_sub(if is_new_ack { ACK_BYTES } else { 0 });
         *unpaid = bytes % BYTES_PER_FRAME;
-        let (frames, now) = (u32::from(!is_new_ack) + (bytes / BYTES_PER_FRAME) as u32, Instant::now());
+        let frames = u32::from(!is_new_ack) + (bytes / BYTES_PER_FRAME) as u32;
+        let now = Instant::now();
         self.paid_until = self.paid_until.max(now) + FRAME_TIME * frames;
         if self.paid_until > now + BURST_TIME {
             tokio::time::sleep_until(self.paid_until - BURST_TIME).await;
@@ -196,7 +197,8 @@ impl Link {
             }
             let io = self.socket.get_mut();
             io.shutdown().await.ok()?;
-            let (mut dropped, mut left) = (vec![0; READ_BYTES], CLOSE_BYTES_MAX);
+            let mut dropped = vec![0; READ_BYTES];
+            let mut left = CLOSE_BYTES_MAX;
             loop {
                 io.unpaid_bytes = 0;
                 left = left.checked_sub(io.read(&mut dropped).await.ok().filter(|len| *len > 0)?)?;

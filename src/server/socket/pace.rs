@@ -76,7 +76,8 @@ mod tests {
 
     #[tokio::test]
     async fn large_states_share_one_rate_and_other_events_do_not_wait() {
-        let (pace, start) = (Pace::new(1), Instant::now());
+        let pace = Pace::new(1);
+        let start = Instant::now();
         let large = || send(&pace, StateEvents::new(true), FREE_EVENTS + 500);
         let others = async {
             assert!(send(&pace, StateEvents::new(true), FREE_EVENTS).now_or_never().is_some());

@@ -62,7 +62,8 @@ impl Drop for Running {
 
 impl Session {
     pub fn new(api: Arc<Api>, caller: Caller, link: Link, timeout: Duration) -> Self {
-        let ((sender, outbox), memory) = (mpsc::channel(1), Memory::new(api.sockets.pools.clone()));
+        let (sender, outbox) = mpsc::channel(1);
+        let memory = Memory::new(api.sockets.pools.clone());
         let backlog = Backlog { address: link.peer_address(), ..Backlog::default() }.into();
         Self {
             subscriber: Arc::new(Subscriber { api, caller, memory, backlog, outbox: sender }),
@@ -94,7 +95,8 @@ impl Session {
 
     async fn run(&mut self) -> End {
         let node = self.subscriber.api.node.name().to_owned();
-        let (timeout_ms, window_bytes) = (self.timeout.as_millis() as u64, WINDOW_BYTES as u64);
+        let timeout_ms = self.timeout.as_millis() as u64;
+        let window_bytes = WINDOW_BYTES as u64;
         let mut outcome = self.link.send(&ServerFrame::Hello { node, timeout_ms, window_bytes }).await;
         let mut look = tokio::time::interval((self.timeout / 6).min(LOOK_EVERY_MAX));
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -124,7 +126,8 @@ impl Session {
     }
 
     async fn on_message(&mut self, message: Message) -> Result<(), End> {
-        (self.heard, self.pinged) = (Instant::now(), None);
+        self.heard = Instant::now();
+        self.pinged = None;
         let acknowledged = self.window.acknowledged;
         match message {
             Message::Text(text) => self.on_frame(parse(&text)?).await?,
@@ -185,7 +188,8 @@ impl Session {
         let token = subscriber.caller.token().map(|token| token.id.as_str());
         let _permit = subscriber.api.sockets.subscriptions.enter_as(token).await?;
         self.next_key += 1;
-        let (key, sub) = (self.next_key, request.sub.clone());
+        let key = self.next_key;
+        let sub = request.sub.clone();
         let task = tokio::spawn(Subscription::open(subscriber, key, request).await?.run());
         self.subscriptions.push(Running { key, sub, task, pause: None, _permit });
         Ok(())
@@ -223,7 +227,8 @@ impl Session {
         if self.waiting.as_ref().is_some_and(|(outgoing, _)| outgoing.since.elapsed() >= self.timeout) {
             return Err(End::Slow);
         }
-        let (silence, third) = (self.heard.elapsed(), self.timeout / 3);
+        let silence = self.heard.elapsed();
+        let third = self.timeout / 3;
         match self.pinged {
             // If this node was stalled itself, the client still gets time for its answer.
             Some(pinged) if silence >= self.timeout && pinged.elapsed() >= third => Err(End::Silent),

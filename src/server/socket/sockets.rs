@@ -115,7 +115,8 @@ impl Sockets {
     }
 
     pub fn metrics(&self) -> Vec<Metric> {
-        let (totals, evictions) = (self.totals(), self.deltas.evictions.load(Ordering::Relaxed));
+        let totals = self.totals();
+        let evictions = self.deltas.evictions.load(Ordering::Relaxed);
         let mut metrics = vec![
             gauge("folkmoot_ws_connections", "Open WebSockets", totals.connections as f64),
             gauge("folkmoot_ws_subscriptions", "Subscriptions of all WebSockets", totals.subscriptions as f64),

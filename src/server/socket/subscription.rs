@@ -131,7 +131,8 @@ impl Subscription {
         let limit = if reserved.is_some() { RESERVED_TIME_MAX } else { Duration::MAX };
         let Ok(next) = tokio::time::timeout(limit, self.next()).await else { return Ok(None) };
         let (position, text) = next?;
-        let (len, memory) = (text.len(), &self.subscriber.memory);
+        let len = text.len();
+        let memory = &self.subscriber.memory;
         let Some(_memory) = reserved.filter(|reserved| reserved.len >= len).or_else(|| memory.try_reserve(len)) else {
             drop(text);
             // The document can grow during the wait.
@@ -139,7 +140,8 @@ impl Subscription {
             (_, self.events) = resume(&self.subscriber, &self.feed, Some(&self.position))?;
             return Ok(Some(reserved));
         };
-        let ((done, is_done), is_of_inbox) = (oneshot::channel(), matches!(self.feed, Feed::Messages(_)));
+        let (done, is_done) = oneshot::channel();
+        let is_of_inbox = matches!(self.feed, Feed::Messages(_));
         if let Some((_, reached)) = self.subscriber.backlog.lock().inboxes.get_mut(&self.key) {
             reached.clone_from(&position);
         }
@@ -168,11 +170,15 @@ impl Subscription {
         };
         self.state_events.count(&event);
         // The clock is read after the event, so it covers the event.
-        let (position, node, mut clock) = (event.position().to_owned(), &self.subscriber.api.node, self.clock.clone());
+        let position = event.position().to_owned();
+        let node = &self.subscriber.api.node;
+        let mut clock = self.clock.clone();
         clock.merge(&node.token());
         node.compact(&mut clock);
-        let (clock, clock_dropped) = (clock.to_string(), clock.dropped().map(|dropped| dropped.to_string()));
-        let (sub, delta) = (self.sub.clone(), self.deltas.as_mut().and_then(|deltas| deltas.encode(&mut event)));
+        let clock_dropped = clock.dropped().map(|dropped| dropped.to_string());
+        let clock = clock.to_string();
+        let sub = self.sub.clone();
+        let delta = self.deltas.as_mut().and_then(|deltas| deltas.encode(&mut event));
         let frame = ServerFrame::Event { seq: 0, sub, clock, clock_dropped, delta, event: Box::new(event) };
         let mut text = wire::text(&frame);
         // Leave room for the digits of `seq`, and no more.

@@ -53,7 +53,8 @@ async fn open(req: ApiRequest) -> HandlerResult {
     // Release the permit before waiting for a socket permit, because writes need it.
     req.turn.leave();
     let permit = req.api.sockets.connections.enter_as(req.caller.token().map(|token| token.id.as_str())).await?;
-    let (api, caller) = (req.api.clone(), req.caller.clone());
+    let api = req.api.clone();
+    let caller = req.caller.clone();
     let timeout = Duration::from_millis(req.params.integer(&TIMEOUT_MS).unwrap_or(TIMEOUT_MS_MAX));
     tokio::spawn(async move {
         let _permit = permit;
@@ -83,7 +84,8 @@ mod tests {
         let server = Server::within(RequestLimits { sockets: 40, ..RequestLimits::of(32) }).await;
         let mut clients = Vec::new();
         for n in 0..=40 {
-            let (mut client, mut status) = (server.begin(HANDSHAKE).await, [0; 12]);
+            let mut client = server.begin(HANDSHAKE).await;
+            let mut status = [0; 12];
             client.read_exact(&mut status).await.unwrap();
             assert_eq!(&status, if n < 40 { b"HTTP/1.1 101" } else { b"HTTP/1.1 503" }, "{n}");
             clients.push(client);

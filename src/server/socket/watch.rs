@@ -75,28 +75,32 @@ impl Watch {
     }
 
     fn replay(&self, api: Arc<Api>, caller: Caller, start: ReplayPosition) -> Result<Events, Problem> {
-        let (prefix, from) = (self.prefix.clone(), start.time.parse::<Moment>().map_err(PastError::from)?);
+        let prefix = self.prefix.clone();
+        let from = start.time.parse::<Moment>().map_err(PastError::from)?;
         let events = async_stream::try_stream! {
-            // A replay reads the disk, so it has the lower limit of `/v1/watch`.
-            let _permit = api.pools.watches.try_enter_as(caller.token().map(|token| token.id.as_str()))?;
-            let (changes, coverage) = replay_of(api.node.data(), move |name| caller.has_document(name), &prefix, &from).await?;
-            let (first, skipped) = (coverage.at, start.sent.unwrap_or(0));
-            let position = |time: Time, sent| {
-                ReplayPosition { live: start.live, sent: Some(sent), time: time.to_string() }.to_string()
-            };
-            // The node may have dropped old history while the client was away.
-            if start.sent.is_none() || !coverage.complete {
-                yield SubscriptionEvent::Replay(Replay { coverage, position: position(first, skipped) });
-            }
-            let (mut time, mut count) = (first, 0);
-            for await change in changes {
-                let PastChange { at, address, document } = change?;
-                (time, count) = (at, if at == time { count + 1 } else { 1 });
-                if at != first || count > skipped {
-                    yield event(&address, document, Some(at), position(at, count));
-                }
-            }
-        };
+                   // A replay reads the disk, so it has the lower limit of `/v1/watch`.
+                   let _permit = api.pools.watches.try_enter_as(caller.token().map(|token| token.id.as_str()))?;
+                   let (changes, coverage) = replay_of(api.node.data(), move |name| caller.has_document(name), &prefix, &from).await?;
+                   let first = coverage.at;
+                   let skipped = start.sent.unwrap_or(0);
+                   let position = |time: Time, sent| {
+                       ReplayPosition { live: start.live, sent: Some(sent), time: time.to_string() }.to_string()
+                   };
+                   // The node may have dropped old history while the client was away.
+                   if start.sent.is_none() || !coverage.complete {
+                       yield SubscriptionEvent::Replay(Replay { coverage, position: position(first, skipped) });
+                   }
+                   let mut time = first;
+                   let mut count = 0;
+                   for await change in changes {
+                       let PastChange { at, address, document } = change?;
+                       count = if at == time { count + 1 } else { 1 };
+        time = at;
+                       if at != first || count > skipped {
+                           yield event(&address, document, Some(at), position(at, count));
+                       }
+                   }
+               };
         Ok(Box::pin(events))
     }
 }
@@ -131,7 +135,8 @@ fn event(
     at: Option<Time>,
     position: String,
 ) -> SubscriptionEvent {
-    let (collection, id) = (address.collection().to_owned(), address.id());
+    let collection = address.collection().to_owned();
+    let id = address.id();
     match document.map(|resolved| wire::document(id, resolved)) {
         Some(document) => SubscriptionEvent::Put(DocumentPut { collection, document, at, position }),
         None => SubscriptionEvent::Delete(DocumentDeleted { collection, id: id.to_owned(), at, position }),

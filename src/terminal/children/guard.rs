@@ -77,7 +77,8 @@ async fn run(args: GuardArgs) -> io::Result<()> {
     let children = unix::signal(SignalKind::child())?;
     let (mut holder, stdin) = Channel::to_holder()?;
     let Some(Assignment { command, report }) = holder.receive().await else { return Ok(()) };
-    let (stop_at, grace) = (Duration::from_millis(args.stop_at_ms), Duration::from_millis(args.grace_ms));
+    let stop_at = Duration::from_millis(args.stop_at_ms);
+    let grace = Duration::from_millis(args.grace_ms);
     holder.send(&Report::Starting).await;
     let started = if boot_time() < stop_at { start(&command, args.terminal, stdin) } else { Err(Ending::NotStarted) };
     let ended = match started {
@@ -224,7 +225,8 @@ impl Guard {
         self.reap();
         let now = boot_time();
         let kill_at = now.min(self.stop_at) + self.grace;
-        (self.kill_at, self.is_stopped) = (Some(kill_at), self.ended.is_none());
+        self.kill_at = Some(kill_at);
+        self.is_stopped = self.ended.is_none();
         // After a suspend, the lease may be over. Then the command gets no time to clean up.
         if now < kill_at {
             self.all.signal(&[Signal::TERM, Signal::CONT]);

@@ -51,7 +51,8 @@ pub(super) fn run_script(flags: &[&str]) {
 #[tokio::test]
 #[ignore = "the conformance script starts it"]
 async fn adapter() {
-    let (mut lines, mut opened) = (BufReader::new(tokio::io::stdin()).lines(), None);
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    let mut opened = None;
     while let Some(line) = lines.next_line().await.unwrap() {
         let command: Value = serde_json::from_str(&line).unwrap();
         if command["do"] == "open" {
@@ -83,14 +84,16 @@ impl Leases {
         if command["do"] == "work" {
             let mut is_stopped = self.is_stopped.subscribe();
             let stop = async move { _ = is_stopped.wait_for(|is_stopped| *is_stopped).await };
-            let (nodes, options) = (self.session.failover(), WorkOptions { lease, ..WorkOptions::of("rust") });
+            let nodes = self.session.failover();
+            let options = WorkOptions { lease, ..WorkOptions::of("rust") };
             nodes.work(text(&command, "queue"), &options, stop, |claim| self.handle(claim, &command)).await?;
             return Ok(Value::Null);
         }
         let limit = Duration::from_secs_f64(command["cancel_after_ms"].as_f64().unwrap() / 1_000.0);
         let name = text(&command, "name");
         if command["do"] == "lock" {
-            let (nodes, options) = (self.client.failover(), LockOptions { lease, ..LockOptions::of("rust") });
+            let nodes = self.client.failover();
+            let options = LockOptions { lease, ..LockOptions::of("rust") };
             let held = tokio::time::timeout(limit, nodes.lock(name, &options, ready)).await;
             return Ok(held.map_or("cancelled", |held| held.map(|_| "got").unwrap()).into());
         }
@@ -149,8 +152,10 @@ fn open(command: &Value) -> (Session, Leases) {
         token: command["token"].as_str().map(str::to_owned),
         trust: command["ca_file"].as_str().map_or(Trust::System, |file| Trust::File(file.into())),
     };
-    let (client, usual) = (Client::of(&target).unwrap(), Backoff::default());
-    let (first, max) = (time("first_ms").unwrap_or(usual.first), time("max_ms").unwrap_or(usual.max));
+    let client = Client::of(&target).unwrap();
+    let usual = Backoff::default();
+    let first = time("first_ms").unwrap_or(usual.first);
+    let max = time("max_ms").unwrap_or(usual.max);
     let session = client.session(SessionOptions {
         queue_max: command["queue_max"].as_u64().unwrap() as usize,
         failover_wait: time("failover_wait_ms").unwrap(),
@@ -181,11 +186,13 @@ fn start(session: Session, command: Value) -> Started {
         }
         "delete" => dot(session.delete(&address(&command), &options)),
         "write" => {
-            let (method, body) = (text(&command, "method").parse().unwrap(), Body::json(command["body"].clone()));
+            let method = text(&command, "method").parse().unwrap();
+            let body = Body::json(command["body"].clone());
             queued(session.write(method, text(&command, "path"), Some(body)))
         }
         "send" => {
-            let (from, priority) = (text(&command, "sender").to_owned(), text(&command, "priority").parse().unwrap());
+            let from = text(&command, "sender").to_owned();
+            let priority = text(&command, "priority").parse().unwrap();
             let message = NewMessage::new(text(&command, "to"), command["body"].clone());
             queued(session.send(&NewMessage { from: Some(from), priority: Some(priority), ..message }))
         }
@@ -206,7 +213,9 @@ async fn run(session: Session, command: Value) -> Result<Value, SessionError> {
     let filter = command["where"].as_str();
     match text(&command, "do") {
         "count" => {
-            let (nodes, session, name) = (session.failover(), &session, text(&command, "name"));
+            let nodes = session.failover();
+            let session = &session;
+            let name = text(&command, "name");
             let turn = |grant: LockGrant| count(session, name).map_ok(move |()| json!(grant.writes_may_be_missing));
             return nodes.lock(name, &LockOptions::of("rust"), turn).await.unwrap();
         }

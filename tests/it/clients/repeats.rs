@@ -38,7 +38,8 @@ async fn token(node: &Node) -> String {
 #[tokio::test]
 async fn a_number_counts_once_and_only_at_the_node_of_its_ticket() {
     let cluster = Cluster::start(2).await;
-    let (node, other) = (&cluster[0], &cluster[1]);
+    let node = &cluster[0];
+    let other = &cluster[1];
     let first = ticket(node, None).await;
     for number in 1..=2 {
         let replies = join_all((0..20).map(|_| incr(node, &first, number))).await;
@@ -117,12 +118,14 @@ async fn a_restarted_node_does_not_apply_a_repeat_that_an_absent_member_may_have
 #[ignore = "slow"]
 async fn one_token_keeps_counting_through_lost_answers_and_restarts() {
     let setting = |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (total, clients) = (setting("FOLKMOOT_INCREMENTS", 3_000), setting("FOLKMOOT_SESSIONS", 32));
+    let total = setting("FOLKMOOT_INCREMENTS", 3_000);
+    let clients = setting("FOLKMOOT_SESSIONS", 32);
     let restarts = (total / 50_000).max(2);
     let mut cluster = Cluster::start(3).await;
     let client = Client::new(&lossy_proxy(cluster[0].ready.api_port()).await).unwrap();
     let client = client.with_token(&token(&cluster[0]).await).unwrap();
-    let (begun, start) = (AtomicU64::new(0), Instant::now());
+    let begun = AtomicU64::new(0);
+    let start = Instant::now();
     let counting = (0..clients).map(|id| count(client.session(SessionOptions::default()), id, &begun, total));
     let faults = async {
         let before = cluster[1].http.metric("folkmoot_entries").await;
@@ -135,7 +138,8 @@ async fn one_token_keeps_counting_through_lost_answers_and_restarts() {
                 _ => cluster[0].kill(),
             }
             cluster.restart(0).await;
-            let (entries, memory) = (cluster[1].http.metric("folkmoot_entries").await, cluster[1].memory_bytes());
+            let entries = cluster[1].http.metric("folkmoot_entries").await;
+            let memory = cluster[1].memory_bytes();
             println!("{done} increments after {:.0?}: {entries} entries, {} MiB", start.elapsed(), memory >> 20);
         }
         before
@@ -164,7 +168,9 @@ async fn one_token_keeps_counting_through_lost_answers_and_restarts() {
 async fn count(session: Session, id: u64, begun: &AtomicU64, total: u64) -> (u64, u64) {
     let address = format!("stats/{id}").parse().unwrap();
     let options = WriteOptions { upsert: true, ..WriteOptions::default() };
-    let (increment, mut receipts, mut unknown) = (Body::operations(json!([{ "field": "n", "incr": 1 }])), 0, 0);
+    let increment = Body::operations(json!([{ "field": "n", "incr": 1 }]));
+    let mut receipts = 0;
+    let mut unknown = 0;
     while begun.fetch_add(1, Ordering::Relaxed) < total {
         let pending = session.patch(&address, increment.clone(), &options).unwrap();
         match tokio::time::timeout(LIMIT, pending).await.expect("a write is blocked") {
@@ -182,7 +188,8 @@ async fn lossy_proxy(port: u16) -> String {
     async fn pass(mut client: TcpStream, port: u16) -> std::io::Result<()> {
         let mut node = TcpStream::connect(("127.0.0.1", port)).await?;
         client.set_nodelay(true).and(node.set_nodelay(true))?;
-        let ((mut requests, mut to_client), (mut answers, mut to_node)) = (client.split(), node.split());
+        let (mut requests, mut to_client) = client.split();
+        let (mut answers, mut to_node) = node.split();
         let mut buffer = [0; 4096];
         let answering = async {
             while let len @ 1.. = answers.read(&mut buffer).await?

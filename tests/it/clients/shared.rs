@@ -13,14 +13,18 @@ const WRITERS: usize = 64;
 #[tokio::test]
 async fn concurrent_writes_of_one_client_share_requests_and_keep_their_own_results() {
     let cluster = Cluster::start(1).await;
-    let (node, address) = (&cluster[0], |id: &str| Address::new("jobs", id).unwrap());
+    let node = &cluster[0];
+    let address = |id: &str| Address::new("jobs", id).unwrap();
     let client = Client::new(&format!("127.0.0.1:{}", node.ready.api_port())).unwrap();
     node.http.put("jobs/large", json!({ "text": "x".repeat(100_000) })).await.ok();
-    let (documents, usual) = (client.documents(), WriteOptions::default());
+    let documents = client.documents();
+    let usual = WriteOptions::default();
     let upsert = WriteOptions { upsert: true, ..WriteOptions::default() };
     let request = RequestOptions { create_only: true, ..RequestOptions::default() };
     let create = WriteOptions { request, ..WriteOptions::default() };
-    let (count, race, large) = (address("count"), address("race"), address("large"));
+    let count = address("count");
+    let race = address("race");
+    let large = address("large");
 
     let increment = || documents.patch(&count, Body::operations(json!([{ "field": "n", "incr": 1 }])), &upsert);
     let (counted, slow, created) = tokio::join!(

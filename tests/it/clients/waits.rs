@@ -77,7 +77,8 @@ async fn only_the_token_that_began_a_wait_ends_it() {
 #[tokio::test]
 async fn a_lock_does_not_wait_for_itself() {
     let cluster = Cluster::start(1).await;
-    let (nodes, options) = (Client::new(&cluster[0].http.base).unwrap().failover(), LockOptions::of("ash"));
+    let nodes = Client::new(&cluster[0].http.base).unwrap().failover();
+    let options = LockOptions::of("ash");
     let nested = nodes.lock("a", &options, |_| nodes.lock("b", &options, |_| nodes.lock("a", &options, |_| async {})));
     assert!(matches!(timeout(LIMIT, nested).await, Ok(Ok(Ok(Err(LockRunError::Nested(_)))))));
 }
@@ -101,11 +102,14 @@ async fn a_limited_wait_ends_at_a_frozen_node() {
 
 #[tokio::test]
 async fn a_wait_and_a_watch_without_a_limit_leave_a_frozen_node() {
-    let (cluster, frozen) = (Cluster::start(1).await, std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let cluster = Cluster::start(1).await;
+    let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addresses = vec![frozen.local_addr().unwrap().to_string(), cluster[0].http.base.clone()];
     let client = || Client::of(&Target { addresses: addresses.clone(), ..Target::default() }).unwrap();
     // By itself, the request would wait for 36 s, and the watch for 60 s.
-    let (limit, nodes, options) = (Duration::from_secs(30), client().failover(), LockOptions::of("ash"));
+    let limit = Duration::from_secs(30);
+    let nodes = client().failover();
+    let options = LockOptions::of("ash");
     let watched = WatchOptions { prefix: Some("a/".into()), filter: Some("true".into()), ..WatchOptions::default() };
     let mut watch = client().watch(watched);
     let (locked, event) =
@@ -116,7 +120,8 @@ async fn a_wait_and_a_watch_without_a_limit_leave_a_frozen_node() {
 #[tokio::test]
 async fn an_attempt_that_fails_during_a_stop_does_not_count() {
     let cluster = Cluster::start(1).await;
-    let (http, stop) = (&cluster[0].http, Notify::new());
+    let http = &cluster[0].http;
+    let stop = Notify::new();
     http.post("/v1/tasks/t", json!({ "max_attempts": 1 })).await.ok();
     let handler = |_| async {
         stop.notify_one();

@@ -26,7 +26,8 @@ async fn is_outside(stranger: &Node) {
 async fn only_nodes_with_the_right_pre_shared_key_join() {
     let mut cluster = Cluster::empty().await;
     let psk = |path: PathBuf| format!("--psk={}", path.display());
-    let (right, wrong) = (psk(swarm_key(&cluster, "right.key", 'a')), psk(swarm_key(&cluster, "wrong.key", 'b')));
+    let right = psk(swarm_key(&cluster, "right.key", 'a'));
+    let wrong = psk(swarm_key(&cluster, "wrong.key", 'b'));
     cluster.launch(cluster.next("sled").with(&right)).await;
     cluster[0].http.put("vms/secret", json!({ "n": 1 })).await.ok();
     let wrong = cluster.launch(cluster.next("sled").with(wrong)).await;
@@ -81,7 +82,8 @@ async fn an_allow_list_admits_only_the_listed_nodes() {
         let guest = crate::harness::Launch { join: vec![host.clone()], ..guest };
         cluster.launch(guest).await;
     }
-    let [named, stranger] = [0, 1];
+    let named = 0;
+    let stranger = 1;
     let mut launch = cluster.next("sled").with(format!("--allow={}", cluster[named].id()));
     launch.join.clear();
     launch.listen = host;

@@ -18,9 +18,11 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Acts as a node that has started so many times. Each start has replaced the write of the start before.
 async fn tell_of_starts(cluster: &Cluster, starts: u32) {
-    let (node, seed) = (&cluster[0], [7; 32]);
+    let node = &cluster[0];
+    let seed = [7; 32];
     let config = net::Config { seeds: vec![node.address().to_owned()], ..net::Config::loopback(Secret::new(&seed)) };
-    let ((handle, mut events), keys) = (net::start(config).unwrap(), Ed25519::from_seed(&seed));
+    let (handle, mut events) = net::start(config).unwrap();
+    let keys = Ed25519::from_seed(&seed);
     let (peer, link) = loop {
         if let net::Event::LinkUp { peer, link, .. } = events.recv().await.unwrap() {
             break (peer, link);
@@ -41,7 +43,8 @@ async fn tell_of_starts(cluster: &Cluster, starts: u32) {
     }));
     send(Message::Base(Round::default()));
     send(Message::Announce((0..starts).map(|start| (Slot(start), id(start))).collect()));
-    let (mut table, before) = (ReplicaTable::default(), node.http.metric("folkmoot_replicas").await);
+    let mut table = ReplicaTable::default();
+    let before = node.http.metric("folkmoot_replicas").await;
     for start in 0..starts {
         let replica = table.intern(id(start)).unwrap();
         let supersedes = start.checked_sub(1).map(|earlier| Dot::new(Slot(earlier), 1)).into_iter().collect();
@@ -123,7 +126,8 @@ async fn a_node_takes_over_the_counter_shares_of_its_earlier_starts() {
         cluster.nodes[0].stop().await;
         cluster.restart(0).await;
     }
-    let (http, member) = (&cluster[0].http, format!("members/{}", cluster[0].id()));
+    let http = &cluster[0].http;
+    let member = format!("members/{}", cluster[0].id());
     until("the node has claimed the shares", PATIENCE, async || {
         let fields = http.fields(&member).await;
         if fields["heir"].is_string() { Ok(()) } else { Err(fields.to_string()) }
@@ -138,7 +142,8 @@ async fn a_node_takes_over_the_counter_shares_of_its_earlier_starts() {
 #[ignore = "measures for three minutes"]
 async fn the_costs_of_a_new_and_an_old_cluster() {
     let starts = std::env::var("FOLKMOOT_STARTS").map_or(100_000, |starts| starts.parse().unwrap());
-    let (new, old) = (aged(0).await, aged(starts).await);
+    let new = aged(0).await;
+    let old = aged(starts).await;
     let print = |what: &str, new: [f64; 2], old: [f64; 2]| {
         for (at, unit) in ["B sent", "ms of processor time"].into_iter().enumerate() {
             println!("{what}, {unit}: new {}, after {starts} starts {} ({:.2} x)", new[at], old[at], old[at] / new[at]);

@@ -230,7 +230,8 @@ async fn a_forgotten_host_keeps_its_unsent_writes_aside_and_joins_as_a_new_membe
     cluster.all_joined().await;
     cluster[1].cli(&["incr", "stats/all", "n", "5"]).await.ok();
     cluster.agree().await;
-    let (http, member) = (cluster[0].http.clone(), format!("/v1/docs/members/{}", cluster[1].id()));
+    let http = cluster[0].http.clone();
+    let member = format!("/v1/docs/members/{}", cluster[1].id());
     let etag = async || http.get("/v1/docs/stats/all").await.header("etag").to_owned();
     let unfolded = etag().await;
     cluster.partition(&[&[0], &[1]]).await;
@@ -247,7 +248,8 @@ async fn a_forgotten_host_keeps_its_unsent_writes_aside_and_joins_as_a_new_membe
 
     // Follow the advice in the log.
     cluster[1].kill();
-    let (log, file) = (cluster[1].stderr(), cluster.dir().join("unsent").display().to_string());
+    let log = cluster[1].stderr();
+    let file = cluster.dir().join("unsent").display().to_string();
     let store = log.split("checkpoint rescue ").nth(1).unwrap().split(' ').next().unwrap();
     cluster[0].cli(&["checkpoint", "rescue", store, &file]).await.ok();
     let apart = Launch::new(cluster.dir(), "apart", "sled").with(format!("--restore={file}")).start().await;
@@ -260,7 +262,8 @@ async fn a_forgotten_host_that_restarts_takes_no_write_under_its_old_id() {
     let mut cluster = Cluster::start(1).await;
     cluster.launch(cluster.next("sled").with("--ephemeral").with("--expire-after=5s").with("--forget-after=5s")).await;
     cluster.all_joined().await;
-    let (http, old) = (cluster[0].http.clone(), cluster[1].id().to_owned());
+    let http = cluster[0].http.clone();
+    let old = cluster[1].id().to_owned();
     cluster[1].kill();
     let member = format!("/v1/docs/members/{old}");
     eventually("the member is forgotten", async || http.get(&member).await.status, |status| *status == 404).await;

@@ -35,7 +35,8 @@ async fn with_one_link_down() -> Cluster {
 
 #[tokio::test]
 async fn the_command_of_lock_run_reads_what_the_last_one_wrote() {
-    let (cluster, program) = (with_one_link_down().await, program_path());
+    let cluster = with_one_link_down().await;
+    let program = program_path();
     let script = r#"echo "[$FOLKMOOT_WRITES_MAY_BE_MISSING]"
         "$0" get accounts/ada "$1"; "$0" put accounts/ada "$2" "$1" >&2"#;
     for (turn, node) in [0, 3, 0, 3].into_iter().enumerate() {

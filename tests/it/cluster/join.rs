@@ -142,7 +142,8 @@ async fn a_node_whose_join_address_is_wrong_says_that_it_has_no_cluster() {
     let log = cluster[alone].stderr();
     assert!(log.lines().any(|line| line.contains("WARN") && line.contains("could not connect")), "{log}");
 
-    let (node, warning) = (&cluster[alone], "has not received the data of its cluster");
+    let node = &cluster[alone];
+    let warning = "has not received the data of its cluster";
     for line in [&["get", "vms/a"][..], &["schema", "rm", "jobs"]] {
         assert!(node.cli(line).await.failed(4).contains(warning), "{line:?}");
     }

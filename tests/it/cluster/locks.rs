@@ -90,7 +90,8 @@ async fn waiters_get_a_lock_in_order_and_need_few_ballots() {
     let held = acquire(&c, "l", "first", 60_000, 0).await.ok();
     let mut waiters = Vec::new();
     for (n, http) in [&a, &c, &c, &c, &a, &c].into_iter().enumerate() {
-        let (http, holder) = (http.clone(), format!("w{n}"));
+        let http = http.clone();
+        let holder = format!("w{n}");
         waiters.push(tokio::spawn(async move {
             let token = token(&acquire(&http, "l", &holder, 60_000, 30_000).await.ok());
             release(&http, "l", token).await.ok();

@@ -81,10 +81,12 @@ async fn a_node_that_must_not_vote_hands_its_vote_over_and_still_gets_locks() {
 #[tokio::test]
 #[ignore = "needs curl"]
 async fn join_strings_client_strings_and_certificates_have_the_advertised_host() {
-    let (mut cluster, port) = (Cluster::empty().await, free_port());
+    let mut cluster = Cluster::empty().await;
+    let port = free_port();
     let launch = Launch { api: format!("0.0.0.0:{port}"), ..cluster.next("memory") };
     cluster.launch(launch.with("--advertise=oak.example").with("--advertise=203.0.113.7:9")).await;
-    let (node, url) = (&cluster[0], format!("https://oak.example:{port}"));
+    let node = &cluster[0];
+    let url = format!("https://oak.example:{port}");
     // A tunnel exposes even a listener on loopback, so the node has created a cluster key.
     let addresses = json!([format!("/dns/oak.example/tcp/{}", node.peer_port()), "/ip4/203.0.113.7/tcp/9"]);
     assert_eq!(node.cli(&["invite", "--json"]).await.json()["addresses"], addresses);

@@ -58,7 +58,8 @@ async fn every_command_works_at_a_member_that_does_not_vote_while_others_are_abs
         ("$ENDED_REPLICA", replica(ENDED)),
     ];
     let variables = variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-    let (mut operator, mut failures) = (Operator { cluster: &cluster, variables }, Vec::new());
+    let mut operator = Operator { cluster: &cluster, variables };
+    let mut failures = Vec::new();
     for line in lines().filter(|line| line.kind != "skip") {
         if let Err(failure) = operator.follow(&line).await {
             failures.push(format!("{} {}: {failure}", line.kind, line.command));
@@ -69,12 +70,14 @@ async fn every_command_works_at_a_member_that_does_not_vote_while_others_are_abs
 
 #[test]
 fn each_command_has_a_line() {
-    let (program, mut missing) = (Cli::command(), BTreeSet::new());
+    let program = Cli::command();
+    let mut missing = BTreeSet::new();
     add_commands(&program, "", &mut missing);
     assert!(missing.contains(" history") && missing.contains(" history audit ls"), "{missing:?}");
     for line in lines() {
         assert!(["do", "both", "same", "soon", "skip"].contains(&line.kind), "`{}` is no kind", line.kind);
-        let (mut command, mut path) = (&program, String::new());
+        let mut command = &program;
+        let mut path = String::new();
         for word in line.command.split_whitespace() {
             let Some(below) = command.find_subcommand(word) else { break };
             command = below;
@@ -219,12 +222,14 @@ impl Operator<'_> {
 
     /// Runs the command once. Returns its stdout if the answer is as expected.
     async fn ask(&mut self, node: usize, line: &Line) -> Result<String, String> {
-        let (cluster, command) = (self.cluster, self.fill(line.command));
+        let cluster = self.cluster;
+        let command = self.fill(line.command);
         let name = &cluster[node].launch.name;
         let ended = tokio::time::timeout(LIMIT, cluster[node].cli(&arguments(&command))).await;
         let ended = ended.map_err(|_| format!("at {name}, it did not end within {LIMIT:?}"))?;
         let output = format!("{}\n{}", ended.stdout, ended.stderr);
-        let (mut code, mut unmet) = (0, Vec::new());
+        let mut code = 0;
+        let mut unmet = Vec::new();
         for expected in &line.expected {
             if let Some(number) = expected.strip_prefix("exit ") {
                 code = number.parse::<i32>().unwrap();
@@ -244,7 +249,8 @@ impl Operator<'_> {
     /// True if the output has the words of the pattern in a row. Remembers the words that new variables stand for.
     fn finds(&mut self, pattern: &str, output: &str) -> bool {
         let pattern = self.fill(pattern);
-        let (wanted, printed) = (words(&pattern), words(output));
+        let wanted = words(&pattern);
+        let printed = words(output);
         let fits = |(wanted, word): (&&str, &&str)| wanted == word || wanted.starts_with(['*', '$']);
         let Some(found) = printed.windows(wanted.len()).find(|row| wanted.iter().zip(row.iter()).all(fits)) else {
             return false;

@@ -40,7 +40,8 @@ async fn after_a_cut_of_ninety_seconds_all_nodes_are_equal_within_two() {
     all_say_partitioned(&cluster, false, NOTICE_MAX).await;
     let first = cluster[0].http.document("vms/vm-1").await;
     for node in &cluster.nodes {
-        let [vm_1, vm_2] = [node.http.document("vms/vm-1").await, node.http.document("vms/vm-2").await];
+        let vm_1 = node.http.document("vms/vm-1").await;
+        let vm_2 = node.http.document("vms/vm-2").await;
         assert_eq!((&vm_1["fields"], &vm_1["siblings"]), (&first["fields"], &first["siblings"]), "another winner");
         assert_conflict(&vm_1, "power_state", &["paused", "stopped"]);
         assert_conflict(&vm_1, "note", &["east", "west"]);
@@ -64,7 +65,8 @@ async fn after_a_cut_of_ninety_seconds_all_nodes_are_equal_within_two() {
 }
 
 async fn write_on_both_sides(cluster: &Cluster) {
-    let (west, east) = (&cluster[0].http, &cluster[2].http);
+    let west = &cluster[0].http;
+    let east = &cluster[2].http;
     let set = |power: &str, note: &str| {
         let set = |field: &str, value: &str| json!({ "field": field, "set": value });
         json!([set("power_state", power), set("note", note), { "field": "labels", "add": note }])

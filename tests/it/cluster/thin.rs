@@ -35,7 +35,8 @@ async fn a_join_over_a_thin_link_keeps_its_progress_and_its_locks() {
     let mut sender = launch(0, "oak").start().await;
     load(&sender.http, "bulk", kilobytes).await;
     let receiver = launch(1, "ash").joining(&sender.launch.listen).start().await;
-    let (ash, began) = (&receiver.http, Instant::now());
+    let ash = &receiver.http;
+    let began = Instant::now();
 
     ash.shows("/v1/cluster", |view| view["catch_up"]["received_bytes"].as_u64() > Some(30_000)).await;
     let status = receiver.cli(&["status"]).await;

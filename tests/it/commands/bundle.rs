@@ -22,7 +22,8 @@ pub async fn bundle(launch: &Launch, file: &Path, more: &[&str], variables: &[(&
 pub fn unpack(file: &Path) -> BTreeMap<String, String> {
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(File::open(file).unwrap()));
     let files = archive.entries().unwrap().map(|entry| {
-        let (mut entry, mut text) = (entry.unwrap(), String::new());
+        let mut entry = entry.unwrap();
+        let mut text = String::new();
         entry.read_to_string(&mut text).unwrap();
         (entry.path().unwrap().file_name().unwrap().to_str().unwrap().to_owned(), text)
     });
@@ -52,7 +53,9 @@ async fn a_bundle_has_all_parts_and_no_planted_marker() {
     }
     cluster.heal().await;
     cluster[0].http.shows("/v1/partitions", |page| page["items"][0]["complete"] == true).await;
-    let (file, log, hash) = (cluster.dir().join("b.tar.gz"), cluster.dir().join("planted.log"), "5e".repeat(32));
+    let file = cluster.dir().join("b.tar.gz");
+    let log = cluster.dir().join("planted.log");
+    let hash = "5e".repeat(32);
     let planted = format!(
         "a harmless line\nfm1MARKER{0} fmt1_ci_MARKER{0}\nhash={hash}\nGET https://me:MARKER@s3/b?sig=MARKER failed\n\
          <Code>Denied</Code><AWSAccessKeyId>MARKER</AWSAccessKeyId>\n",
@@ -91,7 +94,9 @@ async fn a_bundle_has_all_parts_and_no_planted_marker() {
 #[cfg_attr(portable, ignore = "needs Linux: the doctor inspects the process of the node")]
 async fn a_bundle_of_a_hung_or_dead_node_says_what_is_missing() {
     let mut cluster = Cluster::start(1).await;
-    let (launch, hung, dead) = (cluster[0].launch.clone(), cluster.dir().join("hung"), cluster.dir().join("dead"));
+    let launch = cluster[0].launch.clone();
+    let hung = cluster.dir().join("hung");
+    let dead = cluster.dir().join("dead");
     cluster[0].freeze();
     eventually("the pause", async || process::is_paused(cluster[0].pid()), |is_paused| *is_paused).await;
     bundle(&launch, &hung, &[], &[]).await.ok();

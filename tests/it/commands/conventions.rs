@@ -36,7 +36,8 @@ fn lists(command: &Command) -> Vec<String> {
 #[ignore = "slow"]
 async fn every_list_is_a_table_within_120_columns_or_one_object_per_line() {
     let world = ConflictCluster(Cluster::voting(3).await);
-    let (name, text) = ("n".repeat(60), "the gateway of a rack ".repeat(10));
+    let name = "n".repeat(60);
+    let text = "the gateway of a rack ".repeat(10);
     let policy = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/policies.toml");
     let cli = async |line: &str| {
         let fill = |word: &str| word.replace("NAME", &name).replace("TEXT", &text).replace("POLICY", policy);

@@ -66,7 +66,8 @@ fn modified(dir: &Path) -> Vec<(PathBuf, SystemTime)> {
 async fn before_the_first_start_it_finds_a_taken_port_and_creates_nothing() {
     let cluster = Cluster::empty().await;
     let launch = cluster.next("sled").joining(&format!("/ip4/127.0.0.1/tcp/{}", free_port()));
-    let (_taken, before) = (TcpListener::bind(&launch.api).unwrap(), modified(cluster.dir()));
+    let _taken = TcpListener::bind(&launch.api).unwrap();
+    let before = modified(cluster.dir());
     Findings::of(&launch).await.assert(&[
         ("node", "ok", "no node has used"),
         ("ports.api", "failure", "another process listens"),
@@ -109,7 +110,8 @@ async fn with_only_an_address_it_examines_the_node_at_that_address() {
     // No host has this address.
     Findings::with(&["--api=http://192.0.2.1:7117".to_owned()]).await.assert(&[("node", "failure", "cannot ask")]);
     let string = cluster[0].cli(&["token", "create", "doctor", "--role", "admin"]).await;
-    let (url, connect) = (cluster[0].ready.api.replace("http:", "https:"), [("FOLKMOOT_CONNECT", string.ok().trim())]);
+    let url = cluster[0].ready.api.replace("http:", "https:");
+    let connect = [("FOLKMOOT_CONNECT", string.ok().trim())];
     let with_token = run_with_input(&["doctor", "--api", &url], &connect, "", TIME_MAX).await;
     assert!(with_token.stdout.contains("node-0 runs"), "{with_token:?}");
     assert!(!with_token.stderr.contains("client string is not used"), "{with_token:?}");
@@ -170,7 +172,8 @@ async fn it_finds_a_low_limit_and_a_replaced_program_of_the_running_node() {
     // A hard link must be on the same file system as the program.
     let program = Path::new(env!("CARGO_BIN_EXE_folkmoot"));
     let dir = tempfile::tempdir_in(program.parent().unwrap()).unwrap();
-    let (launch, link) = (cluster.next("redb"), dir.path().join("folkmoot"));
+    let launch = cluster.next("redb");
+    let link = dir.path().join("folkmoot");
     fs::hard_link(program, &link).unwrap();
     let mut shell = Command::new("sh");
     shell.args(["-c", r#"ulimit -n 500 && exec "$@""#, "sh"]).arg(&link).args(["run", "--exit-with-parent"]);

@@ -85,7 +85,8 @@ async fn a_member_is_behind_only_while_it_lacks_old_writes() {
     assert!(began.elapsed().as_millis() > 2_500, "a new write does not count");
 
     let lag = http.get("/v1/lag?writers=1").await.ok();
-    let (own, other) = (row(&lag, "node-0"), row(&lag, "node-1"));
+    let own = row(&lag, "node-0");
+    let other = row(&lag, "node-1");
     let column = lag["writers"][0].as_u64().unwrap() as usize;
     assert_eq!((&lag["members"][column], &own["behind"]), (own, &json!(false)), "{lag}");
     assert!(other["lacks"] == json!([other["missing"]]) && other["missing"].as_u64() >= Some(3), "{lag}");

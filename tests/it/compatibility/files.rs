@@ -101,12 +101,14 @@ fn recorded_votes_name_the_holders_of_locks() {
     for folder in fixtures::all() {
         let dir = tempfile::tempdir().unwrap();
         unpack(&folder, "sled", dir.path());
-        let (data_dir, mut loader) = (dir.path().join("ash"), Loader::default());
+        let data_dir = dir.path().join("ash");
+        let mut loader = Loader::default();
         let store = store::open(&data_dir, StoreKind::Sled, None).unwrap();
         for tree in Tree::LOADED {
             store.scan(tree, &mut |key, row| loader.row(tree, key, row).map(ControlFlow::Continue).unwrap()).unwrap();
         }
-        let (log, mut replay) = (Log::open(&data_dir, None).unwrap(), loader.replay(Hooks::default()).unwrap());
+        let log = Log::open(&data_dir, None).unwrap();
+        let mut replay = loader.replay(Hooks::default()).unwrap();
         let cipher = log.dir().cipher();
         let durable =
             log.recover(replay.needed_from(), |first, bytes| replay.file_with(first, bytes, cipher).map(Ok).unwrap());

@@ -50,7 +50,8 @@ fn recorded_messages_keep_their_meaning() {
 #[test]
 fn this_version_sends_the_recorded_bytes() {
     // The messages that are new since the last release may still change.
-    let (recorded, sent) = (recorded(&fixtures::current()), lines());
+    let recorded = recorded(&fixtures::current());
+    let sent = lines();
     assert_eq!(sent.get(..recorded.len()), Some(&*recorded));
 }
 
@@ -195,8 +196,8 @@ fn samples() -> Vec<Message<'static>> {
 fn ballots(replica: &ReplicaId) -> Vec<BallotMessage> {
     let store = StoreId([5; 16]);
     let [ballot, later] = [6, 300].map(|round| json!({ "round": round, "by": replica }));
-    let (accepted, voter) =
-        (json!({ "ballot": ballot, "value": [1, 2] }), json!({ "node": replica.node, "store": store }));
+    let accepted = json!({ "ballot": ballot, "value": [1, 2] });
+    let voter = json!({ "node": replica.node, "store": store });
     let idle = json!([{ "register": "a", "is_decided": true, "value": 9 }]);
     let question = |it| json!({ "Question": { "register": "a", "version": 7, "question": it } });
     let answer = |it| json!({ "Answer": { "register": "a", "ballot": ballot, "store": store, "answer": it } });
@@ -237,7 +238,8 @@ fn batch(replica: &ReplicaId) -> Batch<'static> {
 
 /// An entry that the receiver knows, a removal, and a value.
 fn cells() -> Vec<u8> {
-    let (mut packed, known) = (Vec::new(), Clock::from_iter([(Slot(0), 3)]));
+    let mut packed = Vec::new();
+    let known = Clock::from_iter([(Slot(0), 3)]);
     for (seq, value) in [(1, Some(&b"\x04old"[..])), (4, None), (5, Some(&b"\x04new"[..]))] {
         EntryRef { dot: Dot::new(Slot(0), seq), at: HybridTime(9), value }.encode_into(&mut packed);
     }

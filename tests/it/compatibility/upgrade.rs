@@ -44,7 +44,8 @@ impl Acknowledged {
                 let reply = http.send(method, path, &[("content-type", media)], body.to_string()).await;
                 reply.is_ok_and(|reply| reply.status < 300)
             };
-            let (id, fields) = (format!("{host}-{round}"), json!({ "host": host, "round": round }));
+            let id = format!("{host}-{round}");
+            let fields = json!({ "host": host, "round": round });
             if accepts("PUT", &format!("/v1/docs/notes/{id}"), "application/json", fields.clone()).await {
                 this.borrow_mut().documents.insert(id.clone(), fields);
             }
@@ -104,7 +105,8 @@ async fn restart_with(cluster: &mut Cluster, host: usize, program: PathBuf) {
 
 /// The expected values are those of docs/data/merges.md.
 async fn merges_follow_their_laws(cluster: &Cluster) -> [(&'static str, Value); 3] {
-    let (left, right) = (&cluster[0].http, &cluster[HOSTS - 1].http);
+    let left = &cluster[0].http;
+    let right = &cluster[HOSTS - 1].http;
     let set = async |http: &Http, name, field, value: i64| {
         http.ops(name, json!([{ "field": field, "set": value }])).await.ok();
     };
@@ -197,9 +199,10 @@ async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
     new.ask("PUT", "/v1/schemas/notes", &[], schema).await.ok();
     let first = json!({ "body": "one", "spec": { "a": 1 }, "top": 1, "tags": ["x", "y"], "n": 1, "labels": {} });
     new.put("notes/1", first).await.ok();
-    let (large, merge) = ("x".repeat(900_000), async |http: &Http, path: &str, patch: Value| {
+    let large = "x".repeat(900_000);
+    let merge = async |http: &Http, path: &str, patch: Value| {
         http.ask("PATCH", &format!("/v1/docs/{path}"), &[], patch).await.ok();
-    });
+    };
     merge(&new, "notes/1", json!({ "body": "one two", "spec": { "b": 2 }, "top": 5, "labels": { "k": "v" } })).await;
     merge(&new, "notes/1", json!({ "large": large })).await;
     merge(&new, "notes/1?durability=quorum", json!({ "host": "ash" })).await;
@@ -221,7 +224,8 @@ async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
     let mut read = old.get("/v1/docs/notes/1?consistency=quorum").await.ok()["fields"].take();
     assert!(read == expected, "{:?}", read.as_object().map(|fields| Vec::from_iter(fields.keys())));
     lock(&cluster[1]).await.ok();
-    (read["seen"], expected["seen"]) = (json!(true), json!(true));
+    read["seen"] = json!(true);
+    expected["seen"] = json!(true);
     old.put("notes/1", read).await.ok();
     cluster.agree().await;
     assert!(new.fields("notes/1").await == expected);
@@ -243,7 +247,8 @@ async fn the_previous_version_never_hands_out_a_blocked_task() {
     cluster[0].http.post("/v1/tasks/b", json!({ "queue": "q", "after": ["a"] })).await.ok();
     cluster.launch(previous(cluster.next("sled"))).await;
     cluster.agree().await;
-    let (old, claim) = (&cluster[1].http, json!({ "worker": "w", "lease_ms": 60_000 }));
+    let old = &cluster[1].http;
+    let claim = json!({ "worker": "w", "lease_ms": 60_000 });
     let next = async |queue: &str| old.post(&format!("/v1/queues/{queue}/claim"), claim.clone()).await;
     eventually("a claim of the free task", async || next("other").await.json(), |it| it["task"]["id"] == "a").await;
     assert_eq!(next("q").await.ok()["task"], Value::Null);
@@ -301,7 +306,8 @@ async fn a_working_cluster_is_upgraded_host_by_host() {
             cluster.voters(HOSTS).await;
         }
     }
-    let (dir, promised) = (cluster.dir().to_owned(), RefCell::new(Acknowledged::default()));
+    let dir = cluster.dir().to_owned();
+    let promised = RefCell::new(Acknowledged::default());
     let hosts = Vec::from_iter(cluster.nodes.iter().map(|node| Http::new(&node.http.base)));
     hosts[0].incr("counters/all", "n", 1).await.ok();
     promised.borrow_mut().increments += 1;
@@ -348,7 +354,8 @@ async fn a_working_cluster_is_upgraded_host_by_host() {
     tokio::join!(writes, upgrades);
     let merged = merges_follow_their_laws(&cluster).await;
 
-    let (mut promised, offline) = (promised.into_inner(), offline.into_inner());
+    let mut promised = promised.into_inner();
+    let offline = offline.into_inner();
     assert_eq!((offline.documents.len(), offline.tasks.len()), (ROUNDS, ROUNDS));
     promised.documents.extend(offline.documents);
     promised.tasks.extend(offline.tasks);
@@ -369,7 +376,8 @@ async fn a_working_cluster_is_upgraded_host_by_host() {
         }
     }
 
-    let (starts, log) = (lines(&dir, "vm-starts"), lines(&dir, "commands.log"));
+    let starts = lines(&dir, "vm-starts");
+    let log = lines(&dir, "commands.log");
     assert!(starts.len() == 1 && process::runs(starts[0].parse().unwrap()), "{starts:?} {log:#?}");
     assert!(commands.iter_mut().all(|command| command.0.try_wait().unwrap().is_none()), "{log:#?}");
     let tokens = Vec::from_iter(lines(&dir, "grants").iter().map(|token| token.parse::<u64>().unwrap()));

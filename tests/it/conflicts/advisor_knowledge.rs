@@ -49,7 +49,8 @@ async fn decide(node: &Node, conflict: &Value) {
 #[tokio::test]
 async fn a_model_trained_at_one_node_advises_and_resolves_at_every_node() {
     let cluster = Cluster::start(2).await;
-    let (here, there) = (&cluster[0], &cluster[1]);
+    let here = &cluster[0];
+    let there = &cluster[1];
     declare(here, json!({ "type": "contested", "resolver": "manual" })).await;
     cluster.agree().await;
     cluster.partition(&[&[0], &[1]]).await;

@@ -45,8 +45,10 @@ async fn gets_vector(http: &Http, document: &str, text: &str, model: &str) {
 
 #[tokio::test]
 async fn writes_succeed_while_the_endpoint_is_down_and_get_their_vectors_later() {
-    let (mut cluster, is_up) = (Cluster::empty().await, Arc::new(AtomicBool::new(false)));
-    let (url, launch) = (endpoint(is_up.clone()).await, cluster.next("redb"));
+    let mut cluster = Cluster::empty().await;
+    let is_up = Arc::new(AtomicBool::new(false));
+    let url = endpoint(is_up.clone()).await;
+    let launch = cluster.next("redb");
     cluster.launch(launch.clone().with(format!("--embeddings={url}#one"))).await;
     let http = &cluster[0].http;
     for (id, text) in
@@ -75,7 +77,8 @@ async fn writes_succeed_while_the_endpoint_is_down_and_get_their_vectors_later()
 
 #[tokio::test]
 async fn an_endpoint_that_is_down_raises_an_alert_that_ends_without_a_request() {
-    let (mut cluster, is_up) = (Cluster::empty().await, Arc::new(AtomicBool::new(false)));
+    let mut cluster = Cluster::empty().await;
+    let is_up = Arc::new(AtomicBool::new(false));
     let (launch, _) = with_file(&cluster, "sample_every = '200ms'\n[rules]\nembeddings_failed = { for = '0s' }");
     cluster.launch(launch.with(format!("--embeddings={}#one", endpoint(is_up.clone()).await))).await;
     let alerts = async || cluster[0].http.get("/v1/alerts").await.ok()["alerts"].to_string();

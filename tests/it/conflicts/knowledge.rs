@@ -17,7 +17,8 @@ pub async fn add(http: &Http, source: &str, content: &str) -> Value {
     next_millisecond().await;
     let (confidence, urgency) = if source == "ada" { (0.9, 0) } else { (0.5, 1) };
     let mut item = json!({ "id": source, "type": "fact", "content": content, "source": source });
-    (item["confidence"], item["urgency"]) = (json!(confidence), json!(urgency));
+    item["confidence"] = json!(confidence);
+    item["urgency"] = json!(urgency);
     http.post("/v1/knowledge", item).await.ok()
 }
 
@@ -104,7 +105,8 @@ async fn statements_from_two_sides_make_one_conflict_and_opposite_decisions_hide
 #[ignore = "slow"]
 async fn each_decision_by_hand_is_audited_and_can_be_undone() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     add(http, "ada", OLD).await;
     let added = add(http, "bob", NEW).await;
     let [first] = conflicts(&cluster).await;
@@ -173,7 +175,8 @@ async fn a_policy_applies_only_if_it_names_the_collection_and_can_be_undone() {
 #[tokio::test]
 async fn many_duplicates_merge_into_one_and_return_without_the_policy() {
     let cluster = Cluster::start(2).await;
-    let (http, sources) = (&cluster[0].http, ["a", "b", "c", "d", "e", "f"]);
+    let http = &cluster[0].http;
+    let sources = ["a", "b", "c", "d", "e", "f"];
     for source in sources {
         add(http, source, OLD).await;
     }

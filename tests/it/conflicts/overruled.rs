@@ -8,7 +8,8 @@ use crate::harness::conflict::{ConflictCluster, MANUAL, WEST, dot, id, merge, va
 async fn reopen_restores_all_siblings_and_undo_restores_the_overruled_value() {
     let world = ConflictCluster::start().await;
     world.schema("things", MANUAL).await;
-    let [a, b] = [json!({ "n": [1, 2.5, null], "text": "ü" }), json!("b")];
+    let a = json!({ "n": [1, 2.5, null], "text": "ü" });
+    let b = json!("b");
     world.http(WEST).put("things/1", json!({ "f": 1, "other": "kept" })).await.ok();
     world.both(&[("things/1", json!({ "f": a }), json!({ "f": b }))]).await;
     let conflict = world.conflict("things/1").await;
@@ -121,7 +122,8 @@ async fn a_partly_overruled_json_value_is_a_conflict_and_in_the_ledger() {
     let world = ConflictCluster::start().await;
     world.schema("things", "[fields.f]\ntype = \"json\"\n").await;
     world.http(WEST).put("things/1", json!({ "f": { "owner": null } })).await.ok();
-    let [west, east] = [json!({ "owner": "ada", "a": 1 }), json!({ "owner": "bob", "b": 2 })];
+    let west = json!({ "owner": "ada", "a": 1 });
+    let east = json!({ "owner": "bob", "b": 2 });
     world.both(&[("things/1", json!({ "f": west }), json!({ "f": east }))]).await;
     let read = world.reads("things/1", "f").await;
     assert_eq!((&read["a"], &read["b"]), (&json!(1), &json!(2)));

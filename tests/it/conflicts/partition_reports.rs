@@ -98,7 +98,8 @@ const BULK: usize = 300;
 /// Node 2 is the minority. It writes last, except to `notes/late`. Returns the id of the partition.
 async fn with_conflicts() -> (Cluster, String) {
     let cluster = Cluster::voting(3).await;
-    let (major, minor) = (&cluster[0].http, &cluster[2].http);
+    let major = &cluster[0].http;
+    let minor = &cluster[2].http;
     let schema = json!({ "fields": { "last": { "type": "lww" }, "count": { "type": "pncounter" } } });
     major.ask("PUT", "/v1/schemas/notes", &[], schema).await.ok();
     for id in ["typed", "again", "late", "unset", "edited", "replaced", "deleted", "alone"] {
@@ -159,7 +160,8 @@ async fn one_rule_resolves_all_conflicts_of_a_partition_and_later_writes_stay() 
 
     assert_eq!(resolve(&["majority"]).await, preview);
     cluster.agree().await;
-    let (other, note) = (&cluster[2].http, |note: &str| json!({ "note": note, "count": 5 }));
+    let other = &cluster[2].http;
+    let note = |note: &str| json!({ "note": note, "count": 5 });
     let expected = json!({
         "again": note("healed"), "alone": note("minor"), "late": note("major"), "replaced": note("major"),
         "unset": note("major"), "edited": { "note": "old", "count": 7 },

@@ -26,7 +26,8 @@ async fn a_policy_that_changes_a_value_changes_the_etag_and_notifies_watchers() 
     );
     let stale = [("if-match", etag.as_str())];
     http.ask("PUT", "/v1/docs/things/1", &stale, json!({ "f": "z" })).await.refused(412, "precondition-failed");
-    let (mut put, mut turned) = (false, false);
+    let mut put = false;
+    let mut turned = false;
     while !(put && turned) {
         let event = tokio::time::timeout(LIMIT, changes.next()).await.expect("the watch reports both events");
         put |= event.name == "put" && event.data["fields"]["f"] == "older";
@@ -116,7 +117,8 @@ impl ConflictCluster {
 #[tokio::test]
 async fn the_example_policy_passes_its_cases_and_a_wrong_case_fails() {
     let of = |name: &str| format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"));
-    let (policy, cases) = (of("policies.toml"), of("policies-cases.toml"));
+    let policy = of("policies.toml");
+    let cases = of("policies-cases.toml");
     let ended = run(&["conflicts", "policy", "test", &policy, &cases], LIMIT).await;
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert!(ended.stdout.lines().count() >= 8 && ended.stdout.lines().all(|line| line.starts_with("ok")), "{ended:?}");

@@ -177,7 +177,8 @@ async fn resolving_and_reopening_a_map_key_does_not_affect_other_keys() {
     let listed = world.conflicts_of("things/1").await;
     assert_eq!(listed.len(), 3, "{listed:?}");
     let of = |field: &str| listed.iter().find(|conflict| conflict["field"] == field).unwrap();
-    let [key, field] = [of("m.k.x"), of(r#""a.b""#)];
+    let key = of("m.k.x");
+    let field = of(r#""a.b""#);
     for conflict in [key, field] {
         world.post(1, &format!("/v1/conflicts/{}/resolve", id(conflict)), json!({ "value": "neither" })).await;
     }

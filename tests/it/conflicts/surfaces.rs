@@ -126,7 +126,8 @@ async fn the_ledger_marks_a_value_as_overruled_only_if_readers_did_not_see_it() 
     world.both(&[("things/1", side(1), side(2))]).await;
     let items = world.http(0).get("/v1/ledger?document=things/1").await.ok()["items"].take();
     for item in items.as_array().unwrap() {
-        let (message, overruled) = (item["says"].as_str().unwrap(), item["overruled"].as_bool().unwrap());
+        let message = item["says"].as_str().unwrap();
+        let overruled = item["overruled"].as_bool().unwrap();
         let expected = match (item["field"].as_str().unwrap(), item["value"].as_u64()) {
             ("all" | "many", Some(1)) => message == "kept with the other values",
             ("each", _) => message == "merged with others",
@@ -321,7 +322,8 @@ async fn a_field_with_a_dot_and_a_key_of_a_map_have_separate_conflicts() {
 async fn a_conflict_is_shown_and_resolved_by_its_document_and_a_number_or_a_host() {
     let world = with_conflicts(&["things/1", "things/2"]).await;
     let name = async |node: usize| world.http(node).cluster().await["name"].as_str().unwrap().to_owned();
-    let (west, east) = (name(WEST).await, name(EAST).await);
+    let west = name(WEST).await;
+    let east = name(EAST).await;
     let shown = world.cli(&["conflicts", "show", "things/1"]).await;
     let rows = shown.ok().lines().map(|line| Vec::from_iter(line.split_whitespace()));
     let values = rows.filter(|row| row.len() == 4 && row[2].ends_with('Z')).map(|row| [row[0], row[1], row[3]]);
@@ -337,7 +339,8 @@ async fn a_conflict_is_shown_and_resolved_by_its_document_and_a_number_or_a_host
 #[tokio::test]
 async fn the_check_waits_for_the_rules_across_documents() {
     let cluster = Cluster::start(1).await;
-    let (node, over) = (&cluster[0], "over = { collection = 'jobs', where = 'item.host == id', sum = 'cpus' }");
+    let node = &cluster[0];
+    let over = "over = { collection = 'jobs', where = 'item.host == id', sum = 'cpus' }";
     put_text(&node.http, "/v1/schemas/hosts", &format!("[[rules]]\nname = 'r'\n{over}\ncheck = 'total <= 8'"))
         .await
         .ok();

@@ -84,7 +84,8 @@ pub(super) fn read(path: &str) -> String {
 
 #[tokio::test]
 async fn a_rule_fires_and_resolves_and_the_webhook_gets_both_in_order_despite_errors() {
-    let (mut cluster, receiver) = (Cluster::empty().await, Receiver::start(&[503, 200, 200, 404]).await);
+    let mut cluster = Cluster::empty().await;
+    let receiver = Receiver::start(&[503, 200, 200, 404]).await;
     let rules = "[rules.missing]\nmetric = 'folkmoot_http_requests_total'\nlabels = { status = '404' }\nrate = true\n\
                  above = 0\n[rules.typo]\nmetric = 'folkmoot_document'\nbelow = 9\n";
     let (launch, file) = with_file(&cluster, &(webhook(&receiver.url) + rules));
@@ -126,7 +127,8 @@ async fn a_rule_fires_and_resolves_and_the_webhook_gets_both_in_order_despite_er
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_overdue_conflict_is_sent_once_to_the_webhook_and_to_its_mailboxes() {
-    let (mut cluster, receiver) = (Cluster::empty().await, Receiver::start(&[]).await);
+    let mut cluster = Cluster::empty().await;
+    let receiver = Receiver::start(&[]).await;
     let quiet = ["voter_lost", "no_quorum", "partition"].map(|kind| format!("rules.{kind}.enabled = false\n")).concat();
     let recurring = "rules.conflict_recurring = { above = 0, severity = 'info' }\n";
     for _ in 0..3 {
@@ -174,7 +176,8 @@ async fn an_overdue_conflict_is_sent_once_to_the_webhook_and_to_its_mailboxes() 
 
 #[tokio::test]
 async fn a_reload_loses_neither_the_start_nor_the_end_of_an_alert_and_repeats_nothing() {
-    let (mut cluster, receiver) = (Cluster::empty().await, Receiver::start(&[]).await);
+    let mut cluster = Cluster::empty().await;
+    let receiver = Receiver::start(&[]).await;
     let rule = |kind, severity| {
         format!("rules.{kind} = {{ metric = 'folkmoot_quorum', above = 0, severity = '{severity}' }}\n")
     };
@@ -218,7 +221,8 @@ fn serve_https() -> (u16, String) {
 
 #[tokio::test]
 async fn an_https_webhook_gets_the_alert_only_if_the_node_trusts_its_certificate() {
-    let (mut cluster, (port, certificate)) = (Cluster::empty().await, serve_https());
+    let mut cluster = Cluster::empty().await;
+    let (port, certificate) = serve_https();
     let trusted = cluster.dir().join("trusted.pem");
     fs::write(&trusted, rcgen::generate_simple_self_signed(["localhost".into()]).unwrap().cert.pem()).unwrap();
     let rule = "rules.a = { metric = 'folkmoot_health_score', above = -1 }";
@@ -323,7 +327,8 @@ fn each_panel_has_the_lists_that_the_schema_of_grafana_requires() {
 
 #[test]
 fn the_runbook_has_exactly_one_entry_for_each_alert() {
-    let (manual, rules) = (read("docs/cluster/alerts.md"), read("packaging/monitoring/prometheus-rules.yml"));
+    let manual = read("docs/cluster/alerts.md");
+    let rules = read("packaging/monitoring/prometheus-rules.yml");
     let entries: Vec<&str> = manual.lines().filter_map(|line| line.strip_prefix("### `")?.strip_suffix('`')).collect();
     // The first rule passes on the alerts of the nodes.
     let of_prometheus: Vec<&str> =

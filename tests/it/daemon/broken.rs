@@ -27,7 +27,8 @@ int fdatasync(int fd) { return late(SYS_fdatasync, fd); }
 "#;
 
 fn build_library(dir: &Path) -> PathBuf {
-    let (source, library) = (dir.join("stall.c"), dir.join("stall.so"));
+    let source = dir.join("stall.c");
+    let library = dir.join("stall.so");
     std::fs::write(&source, STALL).unwrap();
     assert!(Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status().unwrap().success());
     library
@@ -37,14 +38,17 @@ fn build_library(dir: &Path) -> PathBuf {
 #[ignore = "slow"]
 async fn a_hung_disk_is_reported_until_it_answers_and_a_freeze_is_not() {
     let dir = tempfile::tempdir().unwrap();
-    let (library, stall) = (build_library(dir.path()), dir.path().join("stall"));
+    let library = build_library(dir.path());
+    let stall = dir.path().join("stall");
     let start = async |name: &str, stalled: &str| {
         let variables = [("LD_PRELOAD", &library), ("STALL", &stall), ("STALLED", &PathBuf::from(stalled))];
         let variables = variables.map(|(name, path)| (name, path.display().to_string())).to_vec();
         Launch { variables, ..Launch::new(dir.path(), name, "sled") }.start().await
     };
-    let (idle, frozen) = (start("a", "/").await, start("b", "/").await);
-    let (log, store) = (start("c", "/store/log").await, start("d", "/db").await);
+    let idle = start("a", "/").await;
+    let frozen = start("b", "/").await;
+    let log = start("c", "/store/log").await;
+    let store = start("d", "/db").await;
     let status = async |node: &Node| node.http.get("/readyz").await.status;
     std::fs::write(&stall, "").unwrap();
     for node in [&frozen, &log] {
@@ -82,7 +86,8 @@ async fn a_hung_disk_is_reported_until_it_answers_and_a_freeze_is_not() {
 #[ignore = "slow"]
 async fn a_hung_disk_does_not_keep_a_stopped_node_alive() {
     let dir = tempfile::tempdir().unwrap();
-    let (library, stall) = (build_library(dir.path()), dir.path().join("stall"));
+    let library = build_library(dir.path());
+    let stall = dir.path().join("stall");
     let variables = [("LD_PRELOAD", &library), ("STALL", &stall), ("STALLED", &PathBuf::from("/"))];
     let variables = variables.map(|(name, path)| (name, path.display().to_string())).to_vec();
     let mut node = Launch { variables, ..Launch::new(dir.path(), "a", "sled") }.start().await;

@@ -237,7 +237,8 @@ async fn a_limit_fires_at_four_fifths_and_not_below() {
 #[cfg_attr(portable, ignore = "needs Linux: it lowers the limit of another process")]
 async fn open_watches_fill_a_limit_of_the_api_and_one_of_the_process() {
     let cluster = start("limit_near.for = '0s'", &[]).await;
-    let (node, mut watches) = (&cluster[0], Vec::new());
+    let node = &cluster[0];
+    let mut watches = Vec::new();
     for _ in 0..310 {
         watches.push(node.http.open("/v1/watch?prefix=things/", &[]).await);
     }
@@ -255,7 +256,8 @@ async fn open_watches_fill_a_limit_of_the_api_and_one_of_the_process() {
 
 #[tokio::test]
 async fn each_limit_is_measured_and_in_the_runbook() {
-    let (cluster, manual) = (start("", &["--disk-budget=1GiB"]).await, read("docs/cluster/alerts.md"));
+    let cluster = start("", &["--disk-budget=1GiB"]).await;
+    let manual = read("docs/cluster/alerts.md");
     let node = &cluster[0];
     node.http.ask("PUT", "/v1/schemas/a", &[], json!({ "rules": [{ "name": "r", "exclusive": "ip" }] })).await.ok();
     node.http.put("a/1", json!({ "ip": "1" })).await.ok();
@@ -331,7 +333,8 @@ async fn promtool_accepts_the_metrics_and_the_queries_of_the_panels() {
         run(node, line).await;
     }
     node.http.shows("/v1/services/s", |service| service["last_check"].is_object()).await;
-    let (metrics, rules) = (cluster.dir().join("metrics"), cluster.dir().join("rules"));
+    let metrics = cluster.dir().join("metrics");
+    let rules = cluster.dir().join("rules");
     fs::write(&metrics, node.http.get("/metrics").await.body).unwrap();
     let grafana = read("packaging/monitoring/grafana.json").replace("$__rate_interval", "1m");
     let grafana: Value = serde_json::from_str(&grafana).unwrap();
@@ -349,13 +352,14 @@ async fn promtool_accepts_the_metrics_and_the_queries_of_the_panels() {
 #[cfg_attr(portable, ignore = "needs Linux: it counts the threads of the node")]
 async fn the_metrics_of_the_process_have_the_standard_units() {
     let now_s = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
-    let (before_s, cluster) = (now_s(), start("", &[]).await);
+    let before_s = now_s();
+    let cluster = start("", &[]).await;
     let node = &cluster[0];
     // The kernel rounds the time of its boot to seconds.
     assert!((before_s - 2.0..now_s() + 1.0).contains(&node.http.metric("process_start_time_seconds").await));
     let memory = node.http.metric("process_resident_memory_bytes").await / node.memory_bytes() as f64;
     assert!((0.1..10.0).contains(&memory), "{memory}");
-    let (cpu_s, threads) =
-        (node.http.metric("process_cpu_seconds_total").await, node.http.metric("process_threads").await);
+    let cpu_s = node.http.metric("process_cpu_seconds_total").await;
+    let threads = node.http.metric("process_threads").await;
     assert!(cpu_s > 0.0 && cpu_s < (now_s() - before_s) * threads);
 }

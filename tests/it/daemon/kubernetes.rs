@@ -18,8 +18,10 @@ struct Volume(PathBuf);
 impl Volume {
     /// Replaces all files at once, with the same steps as the kubelet. `write` fills the new directory.
     fn publish(&self, write: impl FnOnce(&Path)) {
-        let (name, data) = (format!("..2026_01_01_00_00_00.{}", rand::random::<u32>()), self.0.join("..data"));
-        let (old, new) = (fs::canonicalize(&data), self.0.join(&name));
+        let name = format!("..2026_01_01_00_00_00.{}", rand::random::<u32>());
+        let data = self.0.join("..data");
+        let old = fs::canonicalize(&data);
+        let new = self.0.join(&name);
         fs::create_dir_all(&new).unwrap();
         fs::set_permissions(&new, Permissions::from_mode(0o755)).unwrap();
         write(&new);
@@ -51,7 +53,8 @@ async fn each_kind_of_secret_works_in_a_volume_before_and_after_an_update() {
     let publish = async |version: &str| {
         let join = first.cli(&["invite"]).await;
         let connect = first.cli(&["token", "create", version, "--role", "read"]).await;
-        let (key, rule) = ("5".repeat(64), format!("[rules.{version}]\nmetric = 'folkmoot_voters'\nabove = 9"));
+        let key = "5".repeat(64);
+        let rule = format!("[rules.{version}]\nmetric = 'folkmoot_voters'\nabove = 9");
         volume.publish(|dir| {
             let strings = [("join-file", join.ok().trim()), ("connect-file", connect.ok().trim())];
             for (name, text) in strings.into_iter().chain([("encryption-key-file", &*key), ("alerts-file", &*rule)]) {

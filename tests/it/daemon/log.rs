@@ -18,7 +18,8 @@ async fn each_line_of_a_json_log_is_json_also_if_the_start_fails() {
 
     let file = cluster.dir().join("node.toml");
     std::fs::write(&file, "no_such_key = 1\nlog_format = \"json\"\n").unwrap();
-    let (in_file, json) = (format!("--config={}", file.display()), "--log-format=json");
+    let in_file = format!("--config={}", file.display());
+    let json = "--log-format=json";
     for (flags, cause) in [
         (&[in_file.as_str()][..], "no_such_key"),
         (&["--no-such-flag", json], "--no-such-flag"),

@@ -69,7 +69,8 @@ async fn a_node_at_its_budget_refuses_growth_but_reads_deletes_votes_and_replica
 async fn deletions_make_room_in_the_budget() {
     let mut cluster = Cluster::empty().await;
     cluster.launch(cluster.next("memory").with("--memory-budget=48MiB").with("--history=off")).await;
-    let (http, mut written) = (&cluster[0].http, 0);
+    let http = &cluster[0].http;
+    let mut written = 0;
     while http.put(&format!("large/{written}"), document(written)).await.status != 507 {
         written += 1;
         assert!(written < 48 * 16, "the documents alone exceed the budget");
@@ -99,14 +100,17 @@ async fn a_new_node_whose_budget_is_too_small_says_so_and_pauses() {
 #[ignore = "needs a release build, and minutes"]
 async fn a_new_node_joins_without_a_second_copy_of_the_state() {
     let mib: usize = std::env::var("FOLKMOOT_JOIN_MIB").map_or(512, |text| text.parse().expect("FOLKMOOT_JOIN_MIB"));
-    let (mut cluster, limit) = (Cluster::start_on(&["sled"]).await, Duration::from_secs(60 + mib as u64));
+    let mut cluster = Cluster::start_on(&["sled"]).await;
+    let limit = Duration::from_secs(60 + mib as u64);
     load(&cluster[0].http, 0..mib * 16).await;
     let start = Instant::now();
     cluster.add("sled").await;
     cluster.agree_within(limit).await;
-    let (new, joined) = (&cluster[1], start.elapsed());
+    let new = &cluster[1];
+    let joined = start.elapsed();
     new.http.put("next/write", json!({})).await.ok();
-    let (written, redo) = (start.elapsed(), new.launch.data_dir.join("store/REDO"));
+    let written = start.elapsed();
+    let redo = new.launch.data_dir.join("store/REDO");
     until("the end of the flush", limit, async || if redo.exists() { Err("it runs".into()) } else { Ok(()) }).await;
     let peak = folkmoot_system::process::Process::of(new.pid()).peak_allocated_bytes().unwrap() as usize >> 20;
     eprintln!("joined: {joined:.1?}; first write: {written:.1?}; flushed: {:.1?}; peak: {peak} MiB", start.elapsed());

@@ -10,7 +10,8 @@ use crate::harness::{Cluster, LIMIT, Launch, Reaped, eventually, program, run, r
 
 /// Waits for a message that contains `wanted`, and returns it. Skips other messages.
 async fn message(systemd: &UnixDatagram, wanted: &str) -> String {
-    let (mut buffer, mut last) = ([0; 4_096], String::new());
+    let mut buffer = [0; 4_096];
+    let mut last = String::new();
     until(wanted, LIMIT, async || {
         while let Ok(len) = systemd.recv(&mut buffer) {
             last = String::from_utf8_lossy(&buffer[..len]).into_owned();
@@ -30,7 +31,8 @@ async fn systemd_follows_a_node_from_its_start_to_its_end() {
     let socket = dir.path().join("notify");
     let systemd = UnixDatagram::bind(&socket).unwrap();
     systemd.set_nonblocking(true).unwrap();
-    let (mut oak, ash) = (Launch::new(dir.path(), "oak", "redb"), Launch::new(dir.path(), "ash", "redb"));
+    let mut oak = Launch::new(dir.path(), "oak", "redb");
+    let ash = Launch::new(dir.path(), "ash", "redb");
     let string = run(&["invite", "--new", &oak.listen, &ash.listen], LIMIT).await.ok().trim().to_owned();
     oak.variables = vec![("NOTIFY_SOCKET", socket.display().to_string()), ("WATCHDOG_USEC", "120000000".to_owned())];
 
@@ -74,8 +76,10 @@ async fn commands_have_man_pages_with_their_examples() {
 async fn an_address_that_the_host_does_not_have_yet_is_not_a_wrong_setting() {
     assert!(std::net::TcpListener::bind("198.51.100.77:0").is_err(), "this host lets programs listen on any address");
     let dir = tempfile::tempdir().unwrap();
-    let (mut api, mut peers) = (Launch::new(dir.path(), "oak", "memory"), Launch::new(dir.path(), "ash", "memory"));
-    (api.api, peers.listen) = ("198.51.100.77:7117".to_owned(), "/ip4/198.51.100.77/tcp/7118".to_owned());
+    let mut api = Launch::new(dir.path(), "oak", "memory");
+    let mut peers = Launch::new(dir.path(), "ash", "memory");
+    api.api = "198.51.100.77:7117".to_owned();
+    peers.listen = "/ip4/198.51.100.77/tcp/7118".to_owned();
     for launch in [api, peers] {
         assert!(launch.refused().await.failed(1).contains("does not have the address"));
     }

@@ -80,7 +80,8 @@ async fn misplace(secret: &str, node: &Node, outputs: &mut Outputs) {
 #[tokio::test]
 async fn planted_secrets_appear_in_no_output() {
     let mut cluster = Cluster::empty().await;
-    let (encryption_key, control) = (rand::random::<[u8; 32]>(), rand::random::<[u8; 32]>());
+    let encryption_key = rand::random::<[u8; 32]>();
+    let control = rand::random::<[u8; 32]>();
     let key_text = blake3::Hash::from(encryption_key).to_string();
     cluster.launch(talkative(cluster.next("redb"))).await;
     let invite = async |node: &Node| node.cli(&["invite"]).await.ok().trim().to_owned();
@@ -92,7 +93,8 @@ async fn planted_secrets_appear_in_no_output() {
     cluster[0].cli(&["keys", "rotate", "--ca"]).await.ok();
     let second_string = invite(&cluster[0]).await;
     let token = cluster[0].cli(&["token", "create", "ci", "--role", "admin", "--json"]).await.json();
-    let (secret, connect) = (token["secret"].as_str().unwrap(), token["connect"].as_str().unwrap());
+    let secret = token["secret"].as_str().unwrap();
+    let connect = token["connect"].as_str().unwrap();
     // This value is no secret. The search must find it, or it would not find a secret either.
     cluster[0].http.put("notes/a", json!({ "text": URL_SAFE_NO_PAD.encode(control) })).await.ok();
 
@@ -114,7 +116,8 @@ async fn planted_secrets_appear_in_no_output() {
             outputs.0.last().map(|it| str::from_utf8(&it.1))
         );
     }
-    let (file, log) = (cluster.dir().join("bundle"), cluster.dir().join("pasted.log"));
+    let file = cluster.dir().join("bundle");
+    let log = cluster.dir().join("pasted.log");
     let hash = blake3::hash(secret.as_bytes()).to_string();
     fs::write(&log, format!("{}{secret} {connect} {second_string} {key_text}\n", cluster[1].stderr())).unwrap();
     let made = bundle(&cluster[1].launch, &file, &["--log-file", log.to_str().unwrap()], &all).await;
@@ -142,7 +145,8 @@ async fn planted_secrets_appear_in_no_output() {
         assert!(found.contains(place), "the search does not work in `{place}`, only in:\n{found}");
     }
     assert!(!found.contains("bundle"), "a bundle has the content of a document");
-    let ([key, ca], [next_key, next_ca]) = (keys_in(&first_string), keys_in(&second_string));
+    let [key, ca] = keys_in(&first_string);
+    let [next_key, next_ca] = keys_in(&second_string);
     let token_text = secret.as_bytes()[secret.len() - 32..].to_vec();
     for (name, secret) in
         [("key", key), ("CA", ca), ("next key", next_key), ("next CA", next_ca), ("token", token_text)]

@@ -39,7 +39,8 @@ impl Parser {
         while let Some(end) = self.0.windows(2).position(|pair| pair == b"\n\n") {
             let text = String::from_utf8(self.0.drain(..end + 2).collect()).unwrap();
             let line = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)).map(str::to_owned);
-            let (name, data) = (line("event: ").unwrap_or_default(), line("data: ").unwrap_or_default());
+            let name = line("event: ").unwrap_or_default();
+            let data = line("data: ").unwrap_or_default();
             messages.push(Message { id: line("id: "), name, data });
         }
         messages
@@ -103,7 +104,8 @@ impl Run<'_> {
     }
 
     async fn change(&mut self) {
-        let (id, n) = (self.rng.below(3).to_string(), self.rng.below(10));
+        let id = self.rng.below(3).to_string();
+        let n = self.rng.below(10);
         let body = match self.rng.below(12) {
             0..=1 => WriteBody::Delete,
             2..=3 => {
@@ -218,13 +220,18 @@ async fn a_filtered_watch_misses_and_invents_nothing_in_random_runs_with_disconn
     for first in (0..RUNS).step_by(100) {
         let node = Node::builder().start().await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (http, stopping) = (Http::new(&format!("http://{}", listener.local_addr().unwrap())), node.clone());
+        let http = Http::new(&format!("http://{}", listener.local_addr().unwrap()));
+        let stopping = node.clone();
         let stopping = async move { stopping.stopping().await };
         let api = tokio::spawn(folkmoot_server::serve(node.clone(), listener, Default::default(), stopping));
         for seed in first..first + 100 {
             let (stream, abandoned, received, last_id, mirror, matching, states) = Default::default();
-            let (collection, rng, trace) = (format!("seed-{seed}"), Rng::new(seed), vec![format!("seed {seed}")]);
-            let (node, http, is_synced) = (&node, &http, false);
+            let collection = format!("seed-{seed}");
+            let rng = Rng::new(seed);
+            let trace = vec![format!("seed {seed}")];
+            let node = &node;
+            let http = &http;
+            let is_synced = false;
             let mut run = Run {
                 node,
                 http,

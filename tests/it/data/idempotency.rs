@@ -111,7 +111,8 @@ async fn keys_expire_without_the_node_that_wrote_them_and_make_room() {
         cluster.launch(cluster.next("sled").with("--idempotency-age=4s").with("--idempotency-keys=200")).await;
     }
     cluster.all_joined().await;
-    let (start, names) = (std::time::Instant::now(), Vec::from_iter((0..200).map(|n| n.to_string())));
+    let start = std::time::Instant::now();
+    let names = Vec::from_iter((0..200).map(|n| n.to_string()));
     for reply in join_all(names.iter().map(|key| incr_with(&cluster[0], key, "&durability=replicas:2"))).await {
         reply.ok();
     }
@@ -142,8 +143,8 @@ async fn commands_take_a_key_and_never_show_its_record() {
     assert_eq!(cli(push).await.ok(), cli(push).await.ok());
     assert_eq!((counter(node).await, node.http.list("tasks").await.len()), (json!(1), 1));
 
-    let (diff, restore) =
-        (format!("history diff * --from {before} --to now"), format!("restore * --at {before} --force"));
+    let diff = format!("history diff * --from {before} --to now");
+    let restore = format!("restore * --at {before} --force");
     for line in ["export", "--json status", "--json history audit ls", &diff, &restore] {
         let ended = cli(line).await;
         assert!(!ended.ok().contains("idempotency") && !ended.stderr.contains("idempotency"), "{line}: {ended:?}");

@@ -45,7 +45,8 @@ async fn the_input_of_a_command_may_have_a_byte_order_mark_but_no_integer_above_
         ("schema put d -", SCHEMA_TOML),
         (&format!("conflicts policy put p {}", file.display()), POLICY),
     ] {
-        let (args, api) = (Vec::from_iter(command.split(' ')), [("FOLKMOOT_API", cluster[0].http.base.as_str())]);
+        let args = Vec::from_iter(command.split(' '));
+        let api = [("FOLKMOOT_API", cluster[0].http.base.as_str())];
         let run = async |input: String| {
             std::fs::write(&file, &input).unwrap();
             run_with_input(&args, &api, &input, LIMIT).await
@@ -60,7 +61,8 @@ async fn the_input_of_a_command_may_have_a_byte_order_mark_but_no_integer_above_
 async fn each_field_type_keeps_a_large_integer_or_refuses_it() {
     let mut cluster = Cluster::start(1).await;
     cluster.voters(1).await;
-    let (http, mut kept) = (&cluster[0].http, Vec::new());
+    let http = &cluster[0].http;
+    let mut kept = Vec::new();
     for kind in "contested lww fww mv max min json map gset orset gcounter pncounter quorum".split(' ') {
         http.ask("PUT", &format!("/v1/schemas/{kind}"), &[], json!({ "fields": { "v": { "type": kind } } })).await.ok();
         for number in [json!((1_u64 << 53) + 1), json!((1_u64 << 63) + 1), json!(u64::MAX), json!(i64::MIN + 1)] {
@@ -69,9 +71,11 @@ async fn each_field_type_keeps_a_large_integer_or_refuses_it() {
                 "json" | "map" => json!({ "a": number, "b": [number] }),
                 _ => number.clone(),
             };
-            let (name, durability) = (format!("{kind}/n{number}"), if kind == "quorum" { kind } else { "local" });
+            let name = format!("{kind}/n{number}");
+            let durability = if kind == "quorum" { kind } else { "local" };
             http.put(&name, json!({})).await.ok();
-            let (path, media) = (format!("/v1/docs/{name}?durability={durability}"), "application/merge-patch+json");
+            let path = format!("/v1/docs/{name}?durability={durability}");
+            let media = "application/merge-patch+json";
             let reply = http.ask("PATCH", &path, &[("content-type", media)], json!({ "v": value })).await;
             if kind == "gcounter" && !number.is_u64() || kind == "pncounter" && !number.is_i64() {
                 reply.refused(422, "does-not-fit");

@@ -24,7 +24,8 @@ async fn load(http: &Http, count: usize) {
 #[tokio::test]
 async fn each_way_to_write_a_schema_refuses_one_that_deletes_documents_or_breaks_many() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     load(http, 11).await;
     let api = [("FOLKMOOT_API", http.base.as_str())];
     for (text, effect) in [
@@ -103,7 +104,8 @@ async fn a_policy_that_changes_many_values_needs_force() {
     let world = ConflictCluster::start().await;
     let names = Vec::from_iter((0..11).map(|n| format!("jobs/{n:02}?upsert=true")));
     world.both(&Vec::from_iter(names.iter().map(|name| (&**name, json!({ "f": 1 }), json!({ "f": 2 }))))).await;
-    let (http, policy) = (world.http(WEST), |resolver| json!({ "rules": [{ "name": "r", "resolver": resolver }] }));
+    let http = world.http(WEST);
+    let policy = |resolver| json!({ "rules": [{ "name": "r", "resolver": resolver }] });
     http.ask("PUT", "/v1/policies/p", &[], policy("max")).await.ok();
     let refused = http.put("policies/p", json!({ "definition": policy("min") })).await.refused(422, "bad-policy");
     assert!(

@@ -31,7 +31,8 @@ fn cosine(a: &[f32], b: &[f32]) -> f64 {
 #[tokio::test]
 async fn the_results_equal_those_of_brute_force_while_documents_change() {
     let node = folkmoot_node::Node::builder().history(None).start().await.unwrap();
-    let (id, mut stored) = (|n: usize| format!("{}/{n}", n % 3), BTreeMap::new());
+    let id = |n: usize| format!("{}/{n}", n % 3);
+    let mut stored = BTreeMap::new();
     // The first round writes more documents than a search reads in the order of their bounds.
     for (round, step) in [(0, 1), (1, 47), (2, 61)] {
         let mut writes = Vec::new();
@@ -41,7 +42,8 @@ async fn the_results_equal_those_of_brute_force_while_documents_change() {
             let mut body = WriteBody::Put(json!({ "embedding": embedding, "n": n }).as_object().unwrap().clone());
             stored.insert(n, vector);
             if round == 1 && n % 2 == 1 {
-                (body, _) = (WriteBody::Delete, stored.remove(&n));
+                body = WriteBody::Delete;
+                _ = stored.remove(&n);
             }
             writes.push(DocumentWrite::new(format!("notes/{}", id(n)).parse().unwrap(), body));
         }
@@ -56,7 +58,8 @@ async fn the_results_equal_those_of_brute_force_while_documents_change() {
             let candidates = stored.iter().filter(|(n, _)| matches(**n));
             let mut best: Vec<_> = candidates.map(|(n, other)| (cosine(&vector, other), id(*n))).collect();
             best.sort_by(|a, b| b.0.total_cmp(&a.0));
-            let (prefix, filter) = (prefix.to_owned(), filter.map(str::to_owned));
+            let prefix = prefix.to_owned();
+            let filter = filter.map(str::to_owned);
             let query = NearestQuery { limit: 24, prefix, filter, ..NearestQuery::of(Embedding::pack(&vector)) };
             let found = node.nearest("notes", query.clone()).await.unwrap();
             assert_eq!((found.items.len(), found.warning), (24, None));
@@ -71,7 +74,9 @@ async fn the_results_equal_those_of_brute_force_while_documents_change() {
 #[tokio::test]
 async fn a_search_follows_a_catch_up_a_conflict_a_schema_and_an_expiry() {
     let cluster = Cluster::start(2).await;
-    let (here, there, east) = (&cluster[0], &cluster[1], json!({ "vector": [1, 0] }));
+    let here = &cluster[0];
+    let there = &cluster[1];
+    let east = json!({ "vector": [1, 0] });
     for (id, embedding) in [("a", [1, 0]), ("b", [2, 1]), ("c", [1, 1]), ("d", [0, 1])] {
         here.http.put(&format!("notes/{id}"), json!({ "embedding": embedding })).await.ok();
     }
@@ -132,7 +137,8 @@ async fn wrong_vectors_are_refused_and_wrong_documents_are_named() {
     // A token learns nothing about the documents outside its prefix.
     let token = node.cli(&["token", "create", "t", "--role", "read", "--collections", "notes/g*", "--bearer"]).await;
     let client = Client::new(&node.http.base).unwrap().with_token(token.ok().trim()).unwrap();
-    let (session, all) = (client.session(SessionOptions::default()), NearestQuery::of(Embedding::pack(&[1.0, 2.0])));
+    let session = client.session(SessionOptions::default());
+    let all = NearestQuery::of(Embedding::pack(&[1.0, 2.0]));
     assert_eq!(session.nearest("notes", &all).await.unwrap_err().code(), Some("forbidden"));
     let own = NearestQuery { prefix: "g".into(), select: Some("embedding".into()), ..all };
     let found = session.nearest("notes", &own).await.unwrap();

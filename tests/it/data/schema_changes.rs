@@ -31,7 +31,8 @@ async fn all_read(world: &ConflictCluster, document: &str, fields: Value) {
 #[ignore = "slow"]
 async fn late_writes_of_each_type_count_after_two_renames_and_a_restart() {
     let mut world = ConflictCluster::start().await;
-    let (west, east) = (world.http(WEST), world.http(EAST));
+    let west = world.http(WEST);
+    let east = world.http(EAST);
     declare(west, all_types(0)).await.ok();
     let policy = "[[rules]]\nname = 'r'\nfields = ['contested0']\nresolver = 'first_writer'";
     put_text(west, "/v1/policies/p", policy).await.ok();
@@ -83,7 +84,8 @@ async fn late_writes_of_each_type_count_after_two_renames_and_a_restart() {
 #[ignore = "slow"]
 async fn writes_under_the_new_name_count_if_their_node_has_the_old_schema() {
     let mut world = ConflictCluster::start().await;
-    let (west, east) = (world.http(WEST), world.http(EAST));
+    let west = world.http(WEST);
+    let east = world.http(EAST);
     declare(west, all_types(0)).await.ok();
     west.put("c/1", json!({ "pncounter0": 1, "orset0": ["a"], "map0": { "a": 1 } })).await.ok();
     world.cut().await;
@@ -120,17 +122,16 @@ async fn writes_under_the_new_name_count_if_their_node_has_the_old_schema() {
 #[ignore = "slow"]
 async fn a_default_counts_once_and_concurrent_changes_of_a_schema_merge() {
     let world = ConflictCluster::start().await;
-    let (west, east) = (world.http(WEST), world.http(EAST));
+    let west = world.http(WEST);
+    let east = world.http(EAST);
     let with = |mut fields: Value| {
         fields["left"] = json!({ "type": "pncounter", "default": 5 });
         fields["tags"] = json!({ "type": "orset", "default": ["a", "b"] });
         fields["note"] = json!({ "type": "text", "default": "-" });
         fields
     };
-    let (of, renamed) = (
-        |kind: &str| json!({ "type": kind }),
-        |kind: &str, from: &str| json!({ "type": kind, "renamed_from": [from] }),
-    );
+    let of = |kind: &str| json!({ "type": kind });
+    let renamed = |kind: &str, from: &str| json!({ "type": kind, "renamed_from": [from] });
     declare(west, with(json!({ "n": of("gcounter"), "s": of("gset"), "r": of("lww") }))).await.ok();
     west.put("c/1", json!({ "n": 1, "s": [1], "r": "first", "x": 1 })).await.ok();
     world.cut().await;
@@ -176,7 +177,8 @@ async fn a_default_counts_once_and_concurrent_changes_of_a_schema_merge() {
 #[ignore = "slow"]
 async fn a_late_value_replaces_the_default_that_a_counter_started_from() {
     let mut world = ConflictCluster::start().await;
-    let (west, east) = (world.http(WEST), world.http(EAST));
+    let west = world.http(WEST);
+    let east = world.http(EAST);
     west.put("c/1", json!({})).await.ok();
     world.cut().await;
     merge(east, "c/1", json!({ "n": 100 })).await;
@@ -201,7 +203,8 @@ async fn a_late_value_replaces_the_default_that_a_counter_started_from() {
 #[ignore = "slow"]
 async fn a_concurrent_schema_neither_narrows_a_type_nor_mixes_two_fields() {
     let world = ConflictCluster::start().await;
-    let (west, east) = (world.http(WEST), world.http(EAST));
+    let west = world.http(WEST);
+    let east = world.http(EAST);
     let mut narrow = json!({
         "keys": { "type": "map", "inner": "gcounter" }, "top": { "type": "max" }, "once": { "type": "fww" },
         "on": { "type": "flag", "disable_wins": true },
@@ -231,7 +234,8 @@ async fn a_concurrent_schema_neither_narrows_a_type_nor_mixes_two_fields() {
 #[tokio::test]
 async fn all_reads_and_writes_use_the_new_schema() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     http.put("c/1", json!({ "user": "ada" })).await.ok();
     let old_tag = http.get("/v1/docs/c/1").await.header("etag").to_owned();
     let at = node.cli(&["history", "c/1", "--json"]).await.json_lines()[0]["at"].as_str().unwrap().to_owned();
@@ -287,7 +291,8 @@ async fn all_reads_and_writes_use_the_new_schema() {
 #[tokio::test]
 async fn an_import_of_an_old_export_does_not_undo_a_rename() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     declare(http, json!({ "tries": { "type": "pncounter" } })).await.ok();
     http.put("c/old", json!({ "tries": 1 })).await.ok();
     let export = node.cli(&["export", "schemas", "c"]).await;
@@ -309,7 +314,8 @@ async fn an_import_of_an_old_export_does_not_undo_a_rename() {
 #[tokio::test]
 async fn a_late_renewal_under_the_old_name_undoes_an_expiry() {
     let world = ConflictCluster::start().await;
-    let (west, east) = (world.http(WEST), world.http(EAST));
+    let west = world.http(WEST);
+    let east = world.http(EAST);
     west.put("c/1", json!({ "beat": 1, "user": "ada" })).await.ok();
     world.cut().await;
     let renamed = "[fields.heartbeat]\ntype = 'contested'\nrenamed_from = ['beat']";
@@ -342,7 +348,8 @@ async fn an_incompatible_change_is_refused_with_the_way_to_do_it() {
     ] {
         let mut schema = active.clone();
         json_patch::merge(&mut schema, &change);
-        let (text, api) = (schema.to_string(), [("FOLKMOOT_API", http.base.as_str())]);
+        let text = schema.to_string();
+        let api = [("FOLKMOOT_API", http.base.as_str())];
         let checked = run_with_input(&["schema", "check", "c", "-"], &api, &text, LIMIT).await;
         let refused = http.ask("PUT", "/v1/schemas/c", &[], schema).await.refused(422, "bad-schema");
         assert!(refused.contains(advice) && checked.stderr.contains(advice), "{refused}\n{checked:?}");

@@ -75,7 +75,8 @@ async fn a_schema_can_be_checked_put_shown_and_put_again() {
     assert!(node.cli(&["schema", "rm", "tasks"]).await.failed(4).contains("only its built-in schema"));
     node.cli(&["schema", "show", "jobs"]).await.failed(4);
 
-    let (timed, decided) = (json!({ "type": "lww", "ttl_ms": 1 }), json!({ "type": "quorum" }));
+    let timed = json!({ "type": "lww", "ttl_ms": 1 });
+    let decided = json!({ "type": "quorum" });
     for (collection, fields, cause) in [
         ("jobs", json!({ "a": { "type": "lww" } }), "needs a field with `ttl_ms`"),
         ("jobs", json!({ "a": timed, "b": decided }), "which a quorum decides"),
@@ -159,7 +160,8 @@ async fn an_edit_with_diff_does_not_write_a_default() {
         "lww": "a", "contested": 1, "pncounter": 2, "max": 3, "flag": true, "orset": ["a"], "text": "a",
         "json": { "a": 1 },
     });
-    let (mut fields, mut edits) = (json!({}), vec![json!({ "field": "orset", "add": "a" })]);
+    let mut fields = json!({});
+    let mut edits = vec![json!({ "field": "orset", "add": "a" })];
     for (kind, default) in defaults.as_object().unwrap() {
         fields[kind] = json!({ "type": kind, "default": default });
         edits.push(json!({ "field": kind, "set": default }));

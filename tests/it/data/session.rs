@@ -16,7 +16,8 @@ async fn a_session_reads_its_own_writes_at_another_node() {
     let cluster = Cluster::start(3).await;
     let mut clock = String::new();
     for n in 0..200 {
-        let (here, there) = (&cluster[n % 3].http, &cluster[(n + 1) % 3].http);
+        let here = &cluster[n % 3].http;
+        let there = &cluster[(n + 1) % 3].http;
         let path = format!("/v1/docs/vms/vm-{}", n % 20);
         // This write does not wait for the disk. So the answer arrives before the other nodes can have the write.
         let put = format!("{path}?durability=memory");

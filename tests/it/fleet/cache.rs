@@ -33,7 +33,9 @@ async fn invalidate(http: &Http, path: &str, selection: Value) -> Reply {
 #[tokio::test]
 async fn concurrent_calls_compute_once_and_take_over_from_a_cancelled_or_invalidated_call() {
     let node = folkmoot_node::Node::builder().start().await.unwrap();
-    let (cache, key, options) = (node.cache(), Key::new("search", "a").unwrap(), EntryOptions::default());
+    let cache = node.cache();
+    let key = Key::new("search", "a").unwrap();
+    let options = EntryOptions::default();
     let runs = &AtomicU32::new(0);
     let compute = move || async move {
         tokio::task::yield_now().await;
@@ -69,7 +71,8 @@ async fn concurrent_calls_compute_once_and_take_over_from_a_cancelled_or_invalid
 #[tokio::test]
 async fn the_copies_stay_near_their_limit_and_the_newest_ones_stay() {
     let node = folkmoot_node::Node::builder().start().await.unwrap();
-    let (cache, options) = (node.cache(), EntryOptions::default().replicate(true));
+    let cache = node.cache();
+    let options = EntryOptions::default().replicate(true);
     // This loop does not yield, so the periodic cleanup cannot help.
     for n in 0..1_130 {
         cache.put(&Key::new("search", &n.to_string()).unwrap(), &n, &options).unwrap();
@@ -192,11 +195,14 @@ async fn an_older_value_does_not_come_back() {
 #[tokio::test]
 async fn an_import_or_a_plain_write_brings_no_old_value_back() {
     let cluster = Cluster::start(1).await;
-    let (node, key) = (&cluster[0], Key::new("search", "a").unwrap());
-    let (http, copy) = (&node.http, key.document());
+    let node = &cluster[0];
+    let key = Key::new("search", "a").unwrap();
+    let http = &node.http;
+    let copy = key.document();
     store(http, json!({ "key": "a", "value": "old", "replicate": true })).await;
     http.put("cache/of-the-user", json!({ "n": 1 })).await.ok();
-    let (fields, id) = (http.fields(&copy).await, copy.strip_prefix("cache/").unwrap());
+    let fields = http.fields(&copy).await;
+    let id = copy.strip_prefix("cache/").unwrap();
     store(http, json!({ "key": "a", "value": "new", "replicate": true })).await;
     let measured = json!({ "collection": "workers", "id": "w", "fields": { "status": "active", "cpu_percent": 1 } });
     let documents = json!([{ "collection": "cache", "id": id, "fields": fields }, measured]);
@@ -215,7 +221,8 @@ async fn an_import_or_a_plain_write_brings_no_old_value_back() {
 #[tokio::test]
 async fn a_crowd_at_one_key_blocks_no_other_key_and_runs_no_command() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     let lease = look_up(http, json!({ "key": "slow", "lease_ms": 60_000 })).await["lease"].clone();
     let wait = |_| http.post("/v1/cache/search/lookup", json!({ "key": "slow" }));
     let mut crowd: FuturesUnordered<_> = (0..257).map(wait).collect();
@@ -230,7 +237,8 @@ async fn a_crowd_at_one_key_blocks_no_other_key_and_runs_no_command() {
 #[tokio::test]
 async fn concurrent_commands_run_once_and_a_failure_is_not_cached() {
     let cluster = Cluster::start(1).await;
-    let (node, log) = (&cluster[0], cluster.dir().join("runs"));
+    let node = &cluster[0];
+    let log = cluster.dir().join("runs");
     let cached_run = async |script: &str| {
         node.cli(&["cache", "run", "sh", "--lease", "3s", "--", "sh", "-c", script, log.to_str().unwrap()]).await
     };
@@ -259,7 +267,8 @@ async fn concurrent_commands_run_once_and_a_failure_is_not_cached() {
 async fn work_is_spread_by_the_fresh_metrics_of_another_node() {
     let cluster = Cluster::start(2).await;
     cluster[0].http.keep_workers_alive().await;
-    let (a, b) = (&cluster[0], &cluster[1].http);
+    let a = &cluster[0];
+    let b = &cluster[1].http;
     let publish = async |id: &str, metrics: Value| {
         a.http.post(&format!("/v1/workers/{id}/metrics"), json!({ "metrics": metrics })).await
     };

@@ -111,7 +111,8 @@ async fn the_command_line_places_and_releases() {
 async fn both_sides_of_a_partition_together_never_exceed_the_capacity() {
     let cluster = cluster(5).await;
     // The minority must get a share of the capacity before the partition. Otherwise it could place nothing.
-    let (minority, majority) = (&cluster[0].http, &cluster[3].http);
+    let minority = &cluster[0].http;
+    let majority = &cluster[3].http;
     place(minority, "vms/first", 10).await.ok();
     cluster.agree().await;
     cluster.partition(&[&[0, 1], &[2, 3, 4]]).await;

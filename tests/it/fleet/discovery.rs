@@ -58,7 +58,8 @@ async fn each_side_of_a_partition_uses_its_passing_instances_or_the_fallback() {
 #[tokio::test]
 async fn each_instance_recovers_by_itself_and_an_unchanged_result_writes_nothing() {
     let mut cluster = Cluster::empty().await;
-    let (dir, launch) = (cluster.dir().to_owned(), cluster.next("sled"));
+    let dir = cluster.dir().to_owned();
+    let launch = cluster.next("sled");
     let file = format!("{}/$FOLKMOOT_SERVICE_ID.ok", dir.display());
     let launch = launch.with(format!("--check-commands=works=test -e {file}"));
     cluster.launch(launch.with(format!("--recovery-commands=mend for web=touch {file}"))).await;

@@ -87,7 +87,8 @@ async fn a_drain_reaches_a_waiting_claim_and_a_node_that_was_off() {
 async fn a_drain_waits_for_the_vms_of_a_host_and_the_tasks_of_its_workers() {
     let cluster = Cluster::voting(1).await;
     cluster[0].http.keep_workers_alive().await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     for line in ["task create t --queue q", "vm create a --cpus 1 --memory-mb 1"] {
         cli(node, line).await.ok();
     }
@@ -111,7 +112,8 @@ async fn a_drain_waits_for_the_vms_of_a_host_and_the_tasks_of_its_workers() {
 #[tokio::test]
 async fn a_silent_automatic_worker_is_removed_unless_it_is_busy_drained_or_registered() {
     let cluster = Cluster::voting(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     cli(node, "queue push q").await.ok();
     for worker in ["busy", "drained", "registered", "silent"] {
         claim(http, worker, None, 0).await;

@@ -84,7 +84,8 @@ async fn a_mailbox_keeps_a_thousand_messages_and_tells_both_sides_of_a_drop() {
     assert!(listed.stderr.contains("dropped normal messages that you missed"), "{listed:?}");
     let http = cluster[0].http.clone();
     assert_eq!(send(&http, "ash", 1_001).await["dropped"], json!([]), "the receiver has acknowledged the oldest one");
-    let (mut rest, mut page) = (Vec::new(), json!({ "next": "", "more": true }));
+    let mut rest = Vec::new();
+    let mut page = json!({ "next": "", "more": true });
     while page["more"] == true {
         page = http.get(&format!("/v1/inboxes/ash?limit=1000&since={}", page["next"].as_str().unwrap())).await.ok();
         rest.extend(page["items"].as_array().unwrap().iter().map(|item| item["body"].as_u64().unwrap()));
@@ -114,7 +115,8 @@ async fn an_urgent_message_overtakes_the_backlog_of_a_busy_subscriber() {
 async fn the_inboxes_of_one_token_cannot_take_all_watches() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
-    let (greedy, mut peers) = (bearer(http, "greedy", json!(["inboxes"])).await, Vec::new());
+    let greedy = bearer(http, "greedy", json!(["inboxes"])).await;
+    let mut peers = Vec::new();
     let groups: Vec<_> = (0..16).map(|n| n.to_string()).collect();
     // Each inbox has 18 mailboxes, and a token may watch 24,576.
     let fitting = 24_576 / 18;

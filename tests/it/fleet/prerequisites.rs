@@ -13,7 +13,8 @@ async fn create_after(http: &Http, id: &str, after: &[&str]) -> Reply {
 #[tokio::test]
 async fn a_task_waits_through_a_failure_and_a_cancellation_and_gets_the_results() {
     let cluster = Cluster::voting(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     create(http, "other", "a").await;
     create(http, "other", "b").await;
     cli(node, "task create c --queue q --after a,b").await.ok();
@@ -72,7 +73,8 @@ async fn unknown_circular_and_changed_prerequisites_are_refused() {
 #[ignore = "slow"]
 async fn the_retention_takes_no_result_from_a_task_that_needs_it() {
     let cluster = Cluster::voting(3).await;
-    let (absent, http) = (&cluster[2].http, &cluster[0].http);
+    let absent = &cluster[2].http;
+    let http = &cluster[0].http;
     create(http, "q", "kept").await;
     create(http, "q", "copied").await;
     create_after(http, "early", &["kept"]).await.ok();

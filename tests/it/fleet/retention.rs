@@ -34,7 +34,8 @@ pub async fn only_these_stay(http: &Http, ids: &[&str]) {
 #[ignore = "slow"]
 async fn only_finished_tasks_are_deleted_and_their_ids_can_be_used_again() {
     let cluster = Cluster::voting(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     for id in ["cancelled", "done", "failed", "held", "pending"] {
         create(http, "q", id).await;
     }
@@ -73,7 +74,8 @@ async fn a_member_that_was_cut_off_neither_revives_nor_reruns_a_deleted_task() {
     // The first voter is absent, so another one has to delete.
     let mut order = [0, 1, 2];
     order.sort_by_key(|index| cluster[*index].id());
-    let (absent, http) = (&cluster[order[0]].http, &cluster[order[1]].http);
+    let absent = &cluster[order[0]].http;
+    let http = &cluster[order[1]].http;
     create(http, "q", "done").await;
     create(http, "q", "failed").await;
     finish(http, "failed", Some("no disk")).await;
@@ -102,7 +104,8 @@ async fn a_member_that_was_cut_off_neither_revives_nor_reruns_a_deleted_task() {
 #[tokio::test]
 async fn the_failed_tasks_of_a_queue_are_listed_and_retried_together() {
     let cluster = Cluster::voting(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     // One request retries 256 tasks.
     let ids: Vec<_> = (0..270).map(|n| format!("t{n:03}")).collect();
     let fail = async |id: &String| {

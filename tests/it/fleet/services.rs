@@ -32,8 +32,10 @@ struct Mock {
 impl Mock {
     async fn start(port: u16, script: &[u16]) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
-        let (script, requests) = (Arc::new(Mutex::new(script.to_vec())), Arc::new(AtomicUsize::new(0)));
-        let (statuses, count) = (script.clone(), requests.clone());
+        let script = Arc::new(Mutex::new(script.to_vec()));
+        let requests = Arc::new(AtomicUsize::new(0));
+        let statuses = script.clone();
+        let count = requests.clone();
         let server = tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut lines = BufReader::new(&mut stream).lines();
@@ -99,9 +101,11 @@ fn lines(file: &Path) -> Vec<String> {
 #[ignore = "slow"]
 async fn each_change_shows_on_every_node_and_a_flapping_service_keeps_its_breaker_closed() {
     let cluster = Cluster::start_alone(3).await;
-    let (web, db) = (Mock::start(free_port(), &[200]).await, Mock::start(free_port(), &[200]).await);
+    let web = Mock::start(free_port(), &[200]).await;
+    let db = Mock::start(free_port(), &[200]).await;
     let flapping = Mock::start(free_port(), &[500, 500, 200, 200]).await;
-    let (interval, db_port) = (Duration::from_millis(300), db.port);
+    let interval = Duration::from_millis(300);
+    let db_port = db.port;
     cluster[0].cli(&["service", "add", "web", "--http", &web.url(), "--every", "300ms"]).await.ok();
     add(&cluster[1], "db", json!({ "check": { "tcp": format!("localhost:{db_port}") }, "interval_ms": 200 })).await;
     add(&cluster[2], "flapping", json!({ "check": { "http": flapping.url() }, "interval_ms": 200 })).await;
@@ -160,7 +164,8 @@ async fn a_check_command_does_not_inherit_the_huge_page_setting_of_the_allocator
 #[tokio::test]
 async fn a_standby_takes_over_from_a_killed_owner_but_never_checks_its_loopback_target() {
     let dir = tempfile::tempdir().unwrap();
-    let (down, web) = (dir.path().join("down"), Mock::start(free_port(), &[200]).await);
+    let down = dir.path().join("down");
+    let web = Mock::start(free_port(), &[200]).await;
     let mut cluster = cluster_with(2, &[format!("--check-commands=is-up=test ! -e {}", down.display())]).await;
     // This node is the first standby, but it lacks the command.
     cluster.add("memory").await;
@@ -195,7 +200,8 @@ async fn a_standby_takes_over_from_a_killed_owner_but_never_checks_its_loopback_
 #[tokio::test]
 async fn a_recovery_command_runs_with_a_growing_backoff_and_a_hanging_command_is_killed() {
     let dir = tempfile::tempdir().unwrap();
-    let (runs, pids) = (dir.path().join("runs"), dir.path().join("pids"));
+    let runs = dir.path().join("runs");
+    let pids = dir.path().join("pids");
     let flags = [
         // The third recovery repairs the service. A command must not get the variable FOLKMOOT_LOG of the node.
         format!("--check-commands=is-up=test $(wc -l < {}) -ge 3", runs.display()),
@@ -240,8 +246,9 @@ async fn a_check_reaches_only_the_targets_that_the_host_allows() {
     let config = dir.path().join("folkmoot.toml");
     std::fs::write(&config, "").unwrap();
     let cluster = cluster_with(1, &[format!("--config={}", config.display())]).await;
-    let (node, web, moved) =
-        (&cluster[0], Mock::start(free_port(), &[200]).await, Mock::start(free_port(), &[302]).await);
+    let node = &cluster[0];
+    let web = Mock::start(free_port(), &[200]).await;
+    let moved = Mock::start(free_port(), &[302]).await;
     let is_forbidden = |it: &Value| {
         it["health"] == "blocked" && it["breaker"] == "closed" && it["last_check"]["answer"]["outcome"] == "forbidden"
     };

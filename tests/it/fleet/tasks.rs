@@ -117,7 +117,8 @@ async fn the_command_line_works_through_a_queue() {
 #[tokio::test]
 async fn the_task_of_a_silent_worker_is_reassigned_and_the_old_token_is_refused() {
     let cluster = Cluster::voting(3).await;
-    let (a, b) = (&cluster[0].http, &cluster[1].http);
+    let a = &cluster[0].http;
+    let b = &cluster[1].http;
     let id = push(a, json!(1)).await;
     let began = Instant::now();
     let lost = claim(a, "ash", 1_000, 15_000).await;

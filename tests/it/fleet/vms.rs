@@ -153,7 +153,8 @@ async fn an_owner_that_is_cut_off_gets_an_error_while_its_lease_still_runs() {
 #[tokio::test]
 async fn the_majority_takes_over_a_vm_after_the_lease_and_a_split_brain_is_detected() {
     let cluster = cluster(5).await;
-    let (minority, majority) = (&cluster[0].http, &cluster[3].http);
+    let minority = &cluster[0].http;
+    let majority = &cluster[3].http;
     let (token, asked) = cut_off_the_owner(&cluster).await;
     cluster[0].without_quorum().await;
     let vm = minority.get("/v1/vms/7").await.ok();
@@ -222,7 +223,8 @@ async fn every_node_lists_an_expired_lease_and_a_restarted_node_lists_a_lease_as
     cluster.agree().await;
     for node in 0..3 {
         until("an expired VM", LIMIT, async || {
-            let (vms, locks) = (cluster[node].cli(&["vm", "ls"]).await, cluster[node].cli(&["lock", "ls"]).await);
+            let vms = cluster[node].cli(&["vm", "ls"]).await;
+            let locks = cluster[node].cli(&["lock", "ls"]).await;
             if vms.rows() == "7\texpired\t-\t-\n" && locks.rows().is_empty() {
                 Ok(())
             } else {
@@ -335,7 +337,8 @@ async fn a_vm_keeps_its_reservation_if_two_requests_start_it_at_once() {
     for n in 0..12 {
         a.ask("POST", &format!("/v1/vms/{n}"), &[], json!({ "cpus": 1, "memory_mb": 1_000 })).await.ok();
         cluster.agree().await;
-        let (path, body) = (format!("/v1/vms/{n}/run"), json!({ "worker": "ash", "lease_ms": 60_000 }));
+        let path = format!("/v1/vms/{n}/run");
+        let body = json!({ "worker": "ash", "lease_ms": 60_000 });
         let both = tokio::join!(a.ask("POST", &path, &[], body.clone()), b.ask("POST", &path, &[], body));
         assert_eq!([both.0.status, both.1.status].iter().filter(|status| **status == 200).count(), 1, "{both:?}");
     }
@@ -352,7 +355,8 @@ async fn a_member_that_does_not_vote_sees_that_a_vm_with_manual_failover_is_down
     let mut cluster = Cluster::start(1).await;
     cluster.launch(cluster.next("sled").with("--vote=off").with("--host-report=on")).await;
     cluster.all_joined().await;
-    let (voter, host) = (&cluster[0].http, &cluster[1].http);
+    let voter = &cluster[0].http;
+    let host = &cluster[1].http;
     // This worker stays alive, so only the end of its lease allows the report.
     host.shows("/v1/workers/node-1", |worker| worker["alive"] == true).await;
     let mut tokens = Vec::new();

@@ -179,7 +179,8 @@ async fn after_a_partition_all_nodes_have_all_messages_in_the_same_order() {
     cluster.agree().await;
 
     let [all_a, all_b] = [&a, &b].map(|http| async { http.get("/v1/messages?task=build%2F7").await.ok() });
-    let (all_a, all_b) = (all_a.await, all_b.await);
+    let all_a = all_a.await;
+    let all_b = all_b.await;
     assert_eq!(all_a["items"], all_b["items"], "both nodes have the same order");
     assert_eq!(bodies(&all_a).len(), 12);
     let of = |agent: &str| -> Vec<&str> { bodies(&all_a).into_iter().filter(|body| body.starts_with(agent)).collect() };

@@ -31,7 +31,9 @@ impl Events {
         loop {
             if let Some((event, rest)) = self.text.split_once("\n\n") {
                 let line = |key: &str| event.lines().find_map(|line| line.strip_prefix(key)).unwrap_or("").to_owned();
-                let (name, id, data) = (line("event: "), line("id: "), line("data: "));
+                let name = line("event: ");
+                let id = line("id: ");
+                let data = line("data: ");
                 self.text = rest.to_owned();
                 if name.is_empty() {
                     continue;

@@ -20,7 +20,8 @@ pub fn project_texts() -> BTreeMap<String, String> {
         [".ci", ".github", "benches", "clients", "docs", "examples", "packaging", "simulations", "src", "tests"];
     const GENERATED: [&str; 6] = ["corpus", "dist", "found", "grown", "node_modules", "target"];
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (mut dirs, mut texts) = (vec![root.to_owned()], BTreeMap::new());
+    let mut dirs = vec![root.to_owned()];
+    let mut texts = BTreeMap::new();
     while let Some(dir) = dirs.pop() {
         for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
             let name = &*path.file_name().unwrap().to_string_lossy();

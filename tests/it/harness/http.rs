@@ -45,7 +45,8 @@ impl Http {
             request = request.header(*name, *value);
         }
         let response = request.body(body).send().await?;
-        let (status, headers) = (response.status().as_u16(), response.headers().clone());
+        let status = response.status().as_u16();
+        let headers = response.headers().clone();
         Ok(Reply { status, headers, body: response.bytes().await?.to_vec() })
     }
 
@@ -106,7 +107,8 @@ impl Http {
 
     /// The id and fields of every document of a collection.
     pub async fn list(&self, collection: &str) -> Vec<(String, Value)> {
-        let (mut documents, mut after) = (Vec::new(), String::new());
+        let mut documents = Vec::new();
+        let mut after = String::new();
         loop {
             let page = self.get(&format!("/v1/docs/{collection}?limit=1000{after}")).await.ok();
             for item in page["items"].as_array().unwrap() {

@@ -236,7 +236,9 @@ impl Node {
         assert_eq!(ready.node, self.ready.node, "a restart keeps the node's key");
         assert_ne!(ready.replica, self.ready.replica, "every start is a new incarnation");
         self.http = self.launch.http(&ready);
-        (self.process, self.ready, self.ready_line) = (Some(process), ready, line);
+        self.process = Some(process);
+        self.ready = ready;
+        self.ready_line = line;
     }
 
     /// Kills the node with SIGKILL, and waits for its end.

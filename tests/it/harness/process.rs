@@ -24,7 +24,8 @@ pub fn working_dir(id: u32) -> PathBuf {
 }
 
 fn look<T>(id: u32, get: impl FnOnce(&Process) -> T) -> Option<T> {
-    let (id, mut system) = (Pid::from_u32(id), System::new().unwrap());
+    let id = Pid::from_u32(id);
+    let mut system = System::new().unwrap();
     let kind = ProcessRefreshKind::nothing().without_tasks().with_cmd(UpdateKind::Always).with_cwd(UpdateKind::Always);
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[id]), false, kind);
     system.process(id).map(get)

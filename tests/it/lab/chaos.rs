@@ -55,7 +55,8 @@ after = "heal"
 async fn a_scenario_passes_on_real_processes() {
     let _room = Cluster::busy().await;
     let dir = tempfile::tempdir().unwrap();
-    let (scenario, page) = (dir.path().join("scenario.toml"), dir.path().join("run.html"));
+    let scenario = dir.path().join("scenario.toml");
+    let page = dir.path().join("run.html");
     std::fs::write(&scenario, SCENARIO).unwrap();
     let words = ["chaos", "--json", scenario.to_str().unwrap(), "--report", page.to_str().unwrap()];
     let ended = run(&words, Duration::from_secs(90)).await;
@@ -127,7 +128,8 @@ async fn a_killed_lab_is_cleaned_up() {
     let mut lab = std::process::Command::new(env!("CARGO_BIN_EXE_folkmoot"));
     let lab = lab.args(["chaos", scenario.to_str().unwrap(), "--dir", dir.path().to_str().unwrap()]);
     let mut lab = lab.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-    let (id, deadline) = (lab.id(), Instant::now() + Duration::from_secs(30));
+    let id = lab.id();
+    let deadline = Instant::now() + Duration::from_secs(30);
     let ip = |words: &[&str]| {
         let said = std::process::Command::new("ip").args(words).output().unwrap();
         String::from_utf8_lossy(&said.stdout).into_owned()

@@ -111,7 +111,8 @@ fn pid_of(node: &Value) -> u32 {
 #[tokio::test]
 #[ignore = "slow: three nodes go through every fault"]
 async fn each_command_causes_its_fault() {
-    let (_room, dir) = (Cluster::busy().await, tempfile::tempdir().unwrap());
+    let _room = Cluster::busy().await;
+    let dir = tempfile::tempdir().unwrap();
     let mut local = Local::start(dir.path(), dir.path(), 3).await;
     let voters = local.http(2).get("/v1/voters").await.ok();
     assert!(voters["quorum"] == true && voters["voters"].as_array().unwrap().len() == 3, "{voters}");
@@ -172,9 +173,12 @@ async fn each_command_causes_its_fault() {
 
 #[tokio::test]
 async fn a_command_finds_its_cluster_and_kill_9_leaves_nothing() {
-    let (_room, home) = (Cluster::busy().await, tempfile::tempdir().unwrap());
+    let _room = Cluster::busy().await;
+    let home = tempfile::tempdir().unwrap();
     // The path of a socket can have only 107 bytes.
-    let (login, short, long) = (home.path(), home.path().join("a"), home.path().join("b".repeat(150)));
+    let login = home.path();
+    let short = home.path().join("a");
+    let long = home.path().join("b".repeat(150));
     assert!(ask(login, "heal").await.failed(1).contains("no local cluster runs"));
     let (first, second) = tokio::join!(Local::start(login, &short, 1), Local::start(login, &long, 1));
     let [short, long] = [&short, &long].map(|dir| format!("--dir {}", dir.display()));
@@ -198,7 +202,8 @@ async fn a_command_finds_its_cluster_and_kill_9_leaves_nothing() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_starts_again_after_its_first_node_left_it_or_lost_its_data() {
-    let (login, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let login = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for round in 0..3 {
         let mut local = Local::spawn(login.path(), &["--nodes", "2", "--dir", dir.path().to_str().unwrap()]);
         let nodes = local.next(|nodes| nodes.iter().all(|node| node["alive"] == 2)).await;

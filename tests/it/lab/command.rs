@@ -18,7 +18,8 @@ const WORKER: &str = r#"while sleep 0.2; do "$F" put "seen/$FOLKMOOT_NODE" '{"n"
 
 /// Runs a shell script under a scenario. Returns the report, and the JUnit XML.
 async fn chaos(scenario: &str, flags: &[&str], script: &str) -> (Ended, Value, String) {
-    let (_room, dir) = (Cluster::busy().await, tempfile::tempdir().unwrap());
+    let _room = Cluster::busy().await;
+    let dir = tempfile::tempdir().unwrap();
     let [file, junit] = ["x.toml", "junit.xml"].map(|name| dir.path().join(name).display().to_string());
     fs::write(&file, format!("version = 1\nname = \"x\"\n{scenario}")).unwrap();
     let command: &[&str] = if script.starts_with("./") { &["--", script] } else { &["--", "sh", "-c", script] };
@@ -155,7 +156,8 @@ async fn no_process_is_left_after_ctrl_c_or_kill_9() {
     let _room = Cluster::busy().await;
     for signal in [Signal::INT, Signal::KILL] {
         let dir = tempfile::tempdir().unwrap();
-        let (file, log) = (dir.path().join("x.toml"), dir.path().join("log"));
+        let file = dir.path().join("x.toml");
+        let log = dir.path().join("log");
         fs::write(&file, format!("version = 1\nname = \"x\"\n{PAUSE}")).unwrap();
         let mut lab = program();
         lab.env("F", program().get_program());
@@ -196,7 +198,8 @@ async fn a_slow_leader_fails_only_if_it_works_after_its_lease() {
         while sleep 1; do "$F" lock renew cron --token $token; done > /dev/null 2>&1 & {work}"#
     );
     let fixed = format!(r#"while true; do "$F" lock run cron --lease 4s --wait 1h -- sh -c '{work}'; done"#);
-    let (faulty, fixed) = (chaos(&scenario, &[], &faulty).await.1, chaos(&scenario, &[], &fixed).await.1);
+    let faulty = chaos(&scenario, &[], &faulty).await.1;
+    let fixed = chaos(&scenario, &[], &fixed).await.1;
     assert_failures(&faulty, &["after its lease of `cron`"]);
     assert!(faulty["story"]["leases"][0].as_str().unwrap().contains("expired at"), "{faulty}");
     assert_failures(&fixed, &[]);

@@ -24,10 +24,12 @@ fn parse(lines: &str) -> Vec<Record> {
 #[ignore = "needs root, `ip` and /dev/net/tun"]
 async fn locks_and_quorum_fields_are_linearizable_while_the_voters_change() {
     let _room = Cluster::busy().await;
-    let (dir, chosen) = (tempfile::tempdir().unwrap(), std::env::var("FOLKMOOT_SCENARIO").ok());
+    let dir = tempfile::tempdir().unwrap();
+    let chosen = std::env::var("FOLKMOOT_SCENARIO").ok();
     let scenario = chosen.as_deref().unwrap_or("simulations/chaos/voters-change.toml");
     let scenario = std::path::absolute(scenario).unwrap().display().to_string();
-    let (file, seed) = (dir.path().join("history.jsonl"), std::env::var("FOLKMOOT_SEED").unwrap_or("1".to_owned()));
+    let file = dir.path().join("history.jsonl");
+    let seed = std::env::var("FOLKMOOT_SEED").unwrap_or("1".to_owned());
     run(&["chaos", &scenario, "--seed", &seed, "--history", file.to_str().unwrap()], Duration::from_secs(600))
         .await
         .ok();
@@ -54,8 +56,8 @@ async fn a_history_with_local_reads_is_rejected() {
     let schema = json!({ "fields": { FIELD: { "type": "quorum" } } });
     cluster[0].http.ask("PUT", "/v1/schemas/decided", &[], schema).await.ok();
     cluster[0].http.put(NAME, json!({})).await.ok();
-    let (recorder, nodes) =
-        (Recorder::new(Instant::now()), [0, 2].map(|n| Client::new(&cluster[n].http.base).unwrap()));
+    let recorder = Recorder::new(Instant::now());
+    let nodes = [0, 2].map(|n| Client::new(&cluster[n].http.base).unwrap());
     let send = async |node: &Client, request: Request| {
         eventually("an answer", async || recorder.send(node, NAME, request.clone()).await, Result::is_ok).await;
     };
@@ -78,7 +80,8 @@ async fn a_history_with_local_reads_is_rejected() {
 #[test]
 fn a_write_with_an_unknown_outcome_takes_effect_once_at_any_later_time_or_never() {
     let sees = |value: &str| (read("quorum"), Answer::Value { value: Some(value.to_owned()) });
-    let (first, lost) = (&(write("a", None), Answer::Written { version: None }), &(write("b", Some("a")), unknown()));
+    let first = &(write("a", None), Answer::Written { version: None });
+    let lost = &(write("b", Some("a")), unknown());
     assert!(is_legal(&[first, lost, &sees("a")]));
     assert!(is_legal(&[first, lost, &sees("a"), &sees("b")]));
     assert!(is_legal(&[first, lost, &(write("c", Some("a")), Answer::TestFailed)]));
@@ -99,7 +102,8 @@ fn a_lock_passes_only_after_its_release_or_its_lease_and_with_a_higher_token() {
     let sees =
         |token, holder: Option<&str>| (Request::ReadLock, Answer::Lock { token, holder: holder.map(String::from) });
     let [long, short] = &[100, 1].map(|ms| (acquire("ada"), granted(1, ms)));
-    let (next, renewal) = (&(acquire("bob"), granted(2, 100)), &(Request::Renew { token: 1 }, granted(1, 100)));
+    let next = &(acquire("bob"), granted(2, 100));
+    let renewal = &(Request::Renew { token: 1 }, granted(1, 100));
     let [release, lost_release] = &[Answer::Released, unknown()].map(|answer| (Request::Release { token: 1 }, answer));
     assert!(is_legal(&[short, next]));
     assert!(is_legal(&[long, release, next]));

@@ -15,7 +15,8 @@ fn generate(dir: &Path) -> (PathBuf, PathBuf) {
     );
     for n in 0..300u64 {
         let giant = n % 50 == 49;
-        let (cpu, gpus) = (if giant { 100_000 } else { 500 + n % 7 * 250 }, u64::from(n % 20 == 0));
+        let cpu = if giant { 100_000 } else { 500 + n % 7 * 250 };
+        let gpus = u64::from(n % 20 == 0);
         let created = n * 10;
         let scheduled = (n % 9 != 4).then_some(created + n % 5);
         let deleted = (n % 4 != 3).then_some(created + 500 + n % 11);

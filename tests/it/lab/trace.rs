@@ -13,7 +13,8 @@ async fn a_trace_replays_in_the_simulator_while_everything_goes_wrong() {
     assert!(run(&words, Duration::from_secs(20)).await.failed(2).contains("--workers"));
     let dir = tempfile::tempdir().unwrap();
     let (workers, tasks) = files(dir.path());
-    let (workers, tasks) = (workers.display().to_string(), tasks.display().to_string());
+    let workers = workers.display().to_string();
+    let tasks = tasks.display().to_string();
     let words = [&words[..], &["--workers", &workers, "--tasks", &tasks]].concat();
     let ended = run(&words, Duration::from_secs(900)).await;
     eprintln!("{}", ended.ok());

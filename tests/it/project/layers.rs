@@ -134,7 +134,8 @@ fn sources() -> Vec<Source> {
 }
 
 fn sources_in(folder: &str) -> Vec<Source> {
-    let (src, mut paths) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(folder), Vec::new());
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
+    let mut paths = Vec::new();
     collect(&src, &mut paths);
     paths.sort();
     let sources = paths.iter().filter_map(|path| Source::read(&src, path));
@@ -266,7 +267,8 @@ impl Source {
         let code = self.code.split("#[cfg(test)]").next().unwrap_or_default();
         if !matches!(package, "client" | "terminal" | "cli") && !self.path.ends_with("tests.rs") {
             for method in ["GET", "PUT", "POST", "PATCH", "DELETE"] {
-                let (calls, routes) = (format!("{method} /v1"), format!(".on(\"{method} /v1"));
+                let calls = format!("{method} /v1");
+                let routes = format!(".on(\"{method} /v1");
                 if code.matches(&calls).count() > code.matches(&routes).count() {
                     complaints.push(format!("src/{} has `{calls}` in a text: errors name a command", self.path));
                 }
@@ -338,7 +340,8 @@ fn has_word(code: &str, text: &str) -> bool {
 fn each_layer_imports_only_what_is_below_it_and_the_core_does_no_io() {
     let sources = sources();
     assert!(sources.len() > 100, "src/ was not read: {} files", sources.len());
-    let (names, engine) = (NodeNames::of(&sources), EngineNames::of(&sources));
+    let names = NodeNames::of(&sources);
+    let engine = EngineNames::of(&sources);
     let complaints: Vec<String> = sources.iter().flat_map(|source| source.complaints(&names, &engine)).collect();
     assert!(complaints.is_empty(), "{}", complaints.join("\n"));
 }
@@ -347,7 +350,8 @@ fn each_layer_imports_only_what_is_below_it_and_the_core_does_no_io() {
 #[test]
 fn a_planted_violation_is_seen() {
     let sources = sources();
-    let (names, engine) = (NodeNames::of(&sources), EngineNames::of(&sources));
+    let names = NodeNames::of(&sources);
+    let engine = EngineNames::of(&sources);
     let seen = |path: &str, text: &str| !Source::of(path, text).complaints(&names, &engine).is_empty();
     for (path, text) in [
         ("core/clock/dot.rs", "use crate::engine::Replica;"),
@@ -408,7 +412,8 @@ fn a_planted_violation_is_seen() {
 fn only_three_methods_move_the_clock_of_the_state() {
     let sources = sources();
     let code = |path: &str| &sources.iter().find(|source| source.path == path).unwrap().code;
-    let (state, clock) = (code("core/engine/state/mod.rs"), code("core/engine/state/clock.rs"));
+    let state = code("core/engine/state/mod.rs");
+    let clock = code("core/engine/state/clock.rs");
     for (code, name) in [(state, "State"), (clock, "Rows")] {
         let fields = code.split_once(&format!("struct {name} {{")).unwrap().1.split_once("\n}").unwrap().0;
         assert!(!words(fields).contains(&"pub"), "`{name}` has a field that is not private");
@@ -426,7 +431,8 @@ fn the_manual_lists_each_task_that_is_no_part_of_the_upkeep() {
     let section = page.split_once("\n## Background tasks\n").unwrap().1.split("\n## ").next().unwrap();
     let first_cells = section.lines().filter_map(|row| row.strip_prefix('|')?.split('|').next());
     let listed: BTreeSet<&str> = first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
-    let (sources, mut started) = (sources(), BTreeSet::new());
+    let sources = sources();
+    let mut started = BTreeSet::new();
     for source in &sources {
         let calls = [".spawn(", ".spawn_thread("].into_iter().flat_map(|it| source.without_tests().split(it).skip(1));
         // Only the supervisor takes a name. The names of the upkeep come from its list, and are no literals here.

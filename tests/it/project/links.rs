@@ -28,7 +28,8 @@ fn anchors(page: &str) -> BTreeSet<String> {
     for heading in prose(page).lines().filter(|line| line.starts_with('#')) {
         let mut name = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
         name.retain(|it| it.is_alphanumeric() || "-_".contains(it));
-        let (mut anchor, mut repeats) = (name.clone(), 0);
+        let mut anchor = name.clone();
+        let mut repeats = 0;
         while !anchors.insert(anchor) {
             repeats += 1;
             anchor = format!("{name}-{repeats}");
@@ -88,7 +89,8 @@ fn each_page_that_any_file_mentions_exists() {
 
 #[test]
 fn each_source_path_in_a_page_exists() {
-    let (texts, mut references) = (project_texts(), Vec::new());
+    let texts = project_texts();
+    let mut references = Vec::new();
     for (path, text) in texts.iter().filter(|(path, _)| path.ends_with(".md")) {
         for code in prose(text).split('`').skip(1).step_by(2).filter(|code| code.chars().all(is_path_character)) {
             let exists = if FOLDERS.iter().any(|folder| code.starts_with(folder)) {
@@ -108,7 +110,8 @@ fn each_source_path_in_a_page_exists() {
 
 #[test]
 fn the_book_and_its_first_page_list_every_page() {
-    let (texts, lists) = (project_texts(), ["README.md", "SUMMARY.md"]);
+    let texts = project_texts();
+    let lists = ["README.md", "SUMMARY.md"];
     let pages = texts.keys().filter_map(|path| path.strip_prefix("docs/"));
     for page in pages.filter(|page| page.ends_with(".md") && !lists.contains(page)) {
         for list in lists {

@@ -29,11 +29,13 @@ fn problem(mut command: &Command, words: &str, may_be_group: bool) -> Option<&'s
 
 #[test]
 fn each_command_in_a_message_or_a_page_exists() {
-    let (program, root) = (Cli::command(), Path::new(env!("CARGO_MANIFEST_DIR")));
+    let program = Cli::command();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     assert_eq!(problem(&program, "config check", false), Some("does not exist"));
     assert_eq!(problem(&program, "members", false), Some("needs a subcommand"));
     let files = FOLDERS.iter().flat_map(|folder| below(&root.join(folder))).chain([root.join("README.md")]);
-    let (mut count, mut wrong) = (0, Vec::new());
+    let mut count = 0;
+    let mut wrong = Vec::new();
     for file in files {
         // Pictures are not text.
         let Ok(text) = fs::read_to_string(&file) else { continue };
@@ -77,7 +79,9 @@ fn each_example_of_the_help_fits_and_uses_only_existing_options() {
     program.build();
     assert_eq!(unknown_word(&program, "task extend t1"), Some("extend"));
     assert_eq!(unknown_word(&program, "conflicts resolve ID --preview"), Some("--preview"));
-    let (mut commands, mut count, mut wrong) = (vec![&program], 0, Vec::new());
+    let mut commands = vec![&program];
+    let mut count = 0;
+    let mut wrong = Vec::new();
     while let Some(command) = commands.pop() {
         commands.extend(command.get_subcommands());
         for line in command.get_after_long_help().map(ToString::to_string).unwrap_or_default().lines() {

@@ -129,7 +129,8 @@ impl Page {
     /// Runs a block. Returns each result that differs from the page.
     fn run(&self, line: usize, text: &str) -> Vec<String> {
         let file = |name: &str| self.dir.path().join(name);
-        let (script, failed) = (self.script(text), file("failed"));
+        let script = self.script(text);
+        let failed = file("failed");
         fs::write(file("prelude.sh"), PRELUDE).unwrap();
         fs::write(file("block.sh"), &script).unwrap();
         fs::write(&failed, "").unwrap();
@@ -155,7 +156,8 @@ impl Page {
             wrong.push(format!("{}:{line}: the block did not run to its end", self.name));
         }
         for (index, code) in text.lines().enumerate() {
-            let (fails, failed) = (parted(code).1.contains("fails"), failed.contains(&(index + 1)));
+            let fails = parted(code).1.contains("fails");
+            let failed = failed.contains(&(index + 1));
             if fails != failed {
                 let message =
                     if failed { "fails, but the page does not say so" } else { "succeeds, but the page says `fails`" };

@@ -26,7 +26,8 @@ fn what_differs_between_systems_is_in_one_crate() {
 
 #[test]
 fn only_an_ignored_test_may_read_the_files_of_linux() {
-    let (read, ignore) = ("read(\"/proc/self/stat\");", "#[cfg_attr(portable, ignore = \"needs Linux: …\")]");
+    let read = "read(\"/proc/self/stat\");";
+    let ignore = "#[cfg_attr(portable, ignore = \"needs Linux: …\")]";
     assert!(complaint("src/node/a.rs", "#[cfg(target_os = \"linux\")]").is_some());
     assert!(complaint("src/node/a.rs", &format!("{ignore}\n{read}")).is_some());
     assert!(complaint("tests/it/a.rs", read).is_some());

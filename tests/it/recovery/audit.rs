@@ -53,7 +53,8 @@ async fn every_node_records_a_conflict_and_a_changed_record_is_detected() {
 
 /// Each node's chain is complete. The other node's signed head reveals a single changed byte in it.
 async fn verifies(cluster: &Cluster) {
-    let (first, second) = (&cluster[0].http.base, &cluster[1].http.base);
+    let first = &cluster[0].http.base;
+    let second = &cluster[1].http.base;
     until("a signed head of the first node at the second", Duration::from_secs(30), async || {
         let signed_heads = cluster[1].http.get(&format!("/v1/audit/anchors?node={}", cluster[0].id())).await.ok();
         if signed_heads["items"].as_array().is_some_and(|items| !items.is_empty()) {
@@ -104,7 +105,8 @@ async fn verifies(cluster: &Cluster) {
 /// Checks an export that is older than the last records. It is valid up to its end, and the command says that later
 /// signed heads exist.
 async fn goes_on(cluster: &Cluster, early: &str) {
-    let (first, second) = (&cluster[0].http.base, &cluster[1].http.base);
+    let first = &cluster[0].http.base;
+    let second = &cluster[1].http.base;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("early.jsonl");
     std::fs::write(&path, early).unwrap();

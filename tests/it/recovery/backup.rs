@@ -185,7 +185,8 @@ async fn large_documents_and_values_of_the_wrong_type_are_restored() {
     let imported = at(&cluster[other], &["import", "-"], exported.ok()).await;
     imported.ok();
     for document in ["big/fields", "big/text", "big/keys", "later/1"] {
-        let (here, there) = (cluster[0].http.fields(document).await, there.fields(document).await);
+        let here = cluster[0].http.fields(document).await;
+        let there = there.fields(document).await;
         assert!(here == there, "{document} differs");
     }
     let set = there.fields("big/set").await;

@@ -221,8 +221,11 @@ async fn a_build_without_s3_says_so() {
 #[tokio::test]
 #[ignore = "needs the feature s3, and `moto_server`"]
 async fn a_lost_cluster_is_restored_from_s3() {
-    let (cluster, server) = (Cluster::empty().await, S3::start().await);
-    let (s3, variables, with_s3) = (&server.http, server.variables(), |launch| server.give_to(launch));
+    let cluster = Cluster::empty().await;
+    let server = S3::start().await;
+    let s3 = &server.http;
+    let variables = server.variables();
+    let with_s3 = |launch| server.give_to(launch);
     let flags = [
         "--checkpoint-to=s3://backups/a/b",
         "--checkpoint-every=off",

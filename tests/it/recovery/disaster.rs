@@ -78,7 +78,8 @@ async fn interrupt(launch: Launch, usual: Duration) {
 
 #[tokio::test]
 async fn a_lost_cluster_is_restored_from_its_last_checkpoint() {
-    let (documents, rounds) = (setting("FOLKMOOT_DISASTER_DOCUMENTS", 500), setting("FOLKMOOT_DISASTER_ROUNDS", 2));
+    let documents = setting("FOLKMOOT_DISASTER_DOCUMENTS", 500);
+    let rounds = setting("FOLKMOOT_DISASTER_ROUNDS", 2);
     let mut cluster = Cluster::empty().await;
     let backups = cluster.dir().join("backups");
     cluster
@@ -96,7 +97,8 @@ async fn a_lost_cluster_is_restored_from_its_last_checkpoint() {
     http.delete("orders/0").await.ok();
     http.put("orders/1", json!({ "paid": false })).await.ok();
     cluster[0].cli(&["checkpoint", "create"]).await.ok();
-    let (orders, lost_id) = (http.list("orders").await, http.cluster().await["cluster_id"].clone());
+    let orders = http.list("orders").await;
+    let lost_id = http.cluster().await["cluster_id"].clone();
     assert_eq!(orders.len(), documents - 1);
     // The checkpoint does not know this token.
     http.ask("DELETE", "/v1/locks/nightly", &[], json!({ "token": tokens[0] })).await.ok();
@@ -147,7 +149,8 @@ async fn a_restore_refuses_other_data_and_a_damaged_file() {
     let refused = restoring(cluster[0].launch.clone(), &file).refused().await;
     assert!(refused.failed(6).contains("already holds data"), "{refused:?}");
 
-    let (launch, intact) = (restoring(Launch::new(cluster.dir(), "new", "redb"), &file), std::fs::read(&file).unwrap());
+    let launch = restoring(Launch::new(cluster.dir(), "new", "redb"), &file);
+    let intact = std::fs::read(&file).unwrap();
     std::fs::write(&file, &intact[..intact.len() - 1]).unwrap();
     launch.refused().await.failed(8);
     std::fs::write(&file, intact).unwrap();

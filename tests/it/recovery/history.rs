@@ -23,7 +23,8 @@ async fn now(http: &Http) -> String {
 #[tokio::test]
 async fn each_listed_time_selects_exactly_its_version() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     let first = http.incr("notes/a", "n", 1).await.ok();
     // Concurrent requests put several writes into one millisecond.
     futures::future::join_all((1..110).map(async |_| http.incr("notes/a", "n", 1).await.ok())).await;
@@ -44,7 +45,8 @@ async fn each_listed_time_selects_exactly_its_version() {
 #[tokio::test]
 async fn a_checkpoint_and_a_clock_token_name_a_time() {
     let cluster = Cluster::start(2).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     http.put("notes/a", json!({ "n": 1 })).await.ok();
     let checkpoint = node.cli(&["checkpoint", "create"]).await;
     next_millisecond().await;
@@ -60,13 +62,15 @@ async fn a_checkpoint_and_a_clock_token_name_a_time() {
 #[tokio::test]
 async fn a_restore_takes_back_only_the_selected_documents_and_can_be_undone() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     let types = json!({ "n": { "type": "pncounter" }, "tags": { "type": "orset" }, "text": { "type": "text" } });
     http.ask("PUT", "/v1/schemas/notes", &[], json!({ "fields": types })).await.ok();
     for name in ["notes/1", "notes/2", "notes/same"] {
         http.put(name, json!({ "n": 5, "tags": ["a"], "text": "good" })).await.ok();
     }
-    let (good, at) = (http.list("notes").await, now(http).await);
+    let good = http.list("notes").await;
+    let at = now(http).await;
     for name in ["notes/1", "notes/10", "notes2/1"] {
         http.put(name, json!({ "n": 9, "tags": ["b"], "text": "bad", "more": null })).await.ok();
     }
@@ -110,7 +114,8 @@ async fn a_restore_refuses_a_time_at_which_the_history_is_incomplete() {
 #[tokio::test]
 async fn a_restore_reports_the_data_that_it_must_leave_alone() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     let types = json!({ "best": { "type": "max" }, "beat": { "type": "lww", "history": false } });
     http.ask("PUT", "/v1/schemas/things", &[], json!({ "fields": types })).await.ok();
     http.put("things/a", json!({ "best": 1, "beat": 1, "plain": 1 })).await.ok();
@@ -148,7 +153,8 @@ async fn a_restore_reports_the_data_that_it_must_leave_alone() {
 async fn large_answers_have_pages_and_a_restore_outlives_its_client() {
     let count = if std::env::var_os("FOLKMOOT_LONG").is_some() { 100_000 } else { 2_000 };
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     let fill = async |n: u64| {
         let put = |id: usize| json!({ "op": "put", "collection": "rows", "id": id.to_string(), "fields": { "n": n } });
         for first in (0..count).step_by(1_000) {
@@ -162,7 +168,8 @@ async fn large_answers_have_pages_and_a_restore_outlives_its_client() {
         let args: Vec<&str> = command.split(' ').chain([at.as_str(), "--json"]).collect();
         assert_eq!(lines(&node.cli(&args).await).len(), count, "{command}");
     }
-    let (host, body) = (http.base.trim_start_matches("http://"), json!({ "documents": "rows", "at": at }).to_string());
+    let host = http.base.trim_start_matches("http://");
+    let body = json!({ "documents": "rows", "at": at }).to_string();
     let head = format!("host: {host}\r\ncontent-type: application/json\r\ncontent-length: {}", body.len());
     let mut stream = TcpStream::connect(host).await.unwrap();
     stream.write_all(format!("POST /v1/restore HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
@@ -195,7 +202,8 @@ async fn a_watch_replays_the_past_and_goes_on_live() {
 #[tokio::test]
 async fn a_replay_resumes_inside_a_batch_and_has_the_changes_that_arrived_meanwhile() {
     let cluster = Cluster::start(1).await;
-    let (http, from) = (&cluster[0].http, now(&cluster[0].http).await);
+    let http = &cluster[0].http;
+    let from = now(&cluster[0].http).await;
     let writes = ["a", "b", "c"].map(|id| json!({ "op": "put", "collection": "notes", "id": id, "fields": {} }));
     http.post("/v1/batch", json!({ "writes": writes })).await.ok();
     let watch = async |args: &[&str]| lines(&cluster[0].cli(&[&["watch", "notes/", "--json"], args].concat()).await);
@@ -212,7 +220,8 @@ async fn an_answer_names_the_members_that_are_cut_off_until_their_writes_arrive(
     let cluster = Cluster::start(2).await;
     cluster.partition(&[&[0], &[1]]).await;
     cluster[1].http.put("notes/far", json!({ "n": 1 })).await.ok();
-    let (at, name) = (now(&cluster[1].http).await, &cluster[1].launch.name);
+    let at = now(&cluster[1].http).await;
+    let name = &cluster[1].launch.name;
     let read = async || cluster[0].http.get(&format!("/v1/docs/notes/far?at={at}")).await.json();
     let cut_off = read().await;
     assert_eq!((&cut_off["status"], &cut_off["coverage"]["missing_members"]), (&json!(404), &json!([name])));
@@ -276,7 +285,8 @@ async fn the_history_begins_again_when_a_checkpoint_is_restored_into_the_old_dir
 #[tokio::test]
 async fn a_rollback_point_is_a_time_that_restore_accepts() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     let policy = |how: &str| json!({ "definition": { "rules": [{ "name": "r", "fields": ["f"], "resolver": how }] } });
     for (count, how) in [(1, "max"), (2, "min")] {
         http.put("policies/p", policy(how)).await.ok();
@@ -345,7 +355,8 @@ async fn a_history_that_cannot_be_saved_raises_an_alert_until_it_is_saved() {
 
 #[tokio::test]
 async fn a_local_time_in_an_unknown_zone_is_not_read_as_utc() {
-    let (args, zone) = (["restore", "notes/", "--at", "14:03"], [("TZ", "Europe/Berlim")]);
+    let args = ["restore", "notes/", "--at", "14:03"];
+    let zone = [("TZ", "Europe/Berlim")];
     let ended = crate::harness::run_with_input(&args, &zone, "", crate::harness::LIMIT).await;
     assert!(ended.failed(2).contains("TZ=Europe/Berlim"), "{}", ended.stderr);
 }
@@ -353,9 +364,11 @@ async fn a_local_time_in_an_unknown_zone_is_not_read_as_utc() {
 #[tokio::test]
 async fn a_restore_or_an_import_does_not_take_back_messages_or_invalidations_and_says_so() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     node.cli(&["cache", "rm", "dns"]).await.ok();
-    let (at, backup) = (now(http).await, cluster.dir().join("backup"));
+    let at = now(http).await;
+    let backup = cluster.dir().join("backup");
     std::fs::write(&backup, node.cli(&["export", "invalidations"]).await.ok()).unwrap();
     node.cli(&["cache", "rm", "dns"]).await.ok();
     node.cli(&["message", "send", "ash", "hello"]).await.ok();

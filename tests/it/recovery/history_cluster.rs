@@ -42,8 +42,11 @@ impl Journal {
     /// Makes a random write. Each node deletes only its own document, so the order of the stamps gives the result.
     async fn write(&mut self, node: &Node) {
         eventually("the next millisecond", async || now_ms(), |now| *now > self.last().answered_ms + 1).await;
-        let (mut notes, n, sent_ms) = (self.last().notes.clone(), self.steps.len(), now_ms());
-        let (own, http) = (&node.launch.name, &node.http);
+        let mut notes = self.last().notes.clone();
+        let n = self.steps.len();
+        let sent_ms = now_ms();
+        let own = &node.launch.name;
+        let http = &node.http;
         let reply = match self.rng.below(4) {
             0 => {
                 notes["shared"]["count"] = json!(notes["shared"]["count"].as_u64().unwrap() + 1);
@@ -172,7 +175,8 @@ async fn kill_while_archiving(node: &mut Node, rng: &mut Rng) -> bool {
 async fn a_kill_during_archiving_leaves_at_most_a_known_gap() {
     let mut cluster = Cluster::start(1).await;
     let mut journal = Journal::begin(&cluster[0]).await;
-    let (mut kills, mut hits) = (0, 0);
+    let mut kills = 0;
+    let mut hits = 0;
     while hits < 2 {
         assert!(kills < 20, "only {hits} of {kills} kills left an unfinished file");
         journal.write_everywhere(&cluster).await;

@@ -32,7 +32,8 @@ fn changes(dir: &Path) -> Vec<PathBuf> {
 /// Writes a document, and waits until the destination has a later state. Returns the description of that state.
 async fn put_and_ship(node: &Node, dir: &Path, name: &str) -> Value {
     node.http.put(name, json!({ "n": 1 })).await.ok();
-    let (documents, last) = (node.http.cluster().await["documents"].as_u64(), RefCell::new(Value::Null));
+    let documents = node.http.cluster().await["documents"].as_u64();
+    let last = RefCell::new(Value::Null);
     let show = async || {
         let shown = run(&["checkpoint", "show", dir.to_str().unwrap(), "--json"], LIMIT).await;
         last.replace(serde_json::from_str(&shown.stdout).unwrap_or_default());
@@ -96,7 +97,8 @@ async fn lose_all_hosts(mut cluster: Cluster, to: &str, prepare: impl Fn(Launch)
     cluster.nodes.iter_mut().for_each(Node::kill);
     let restored = prepare(restoring(&cluster, "new", to.as_ref())).start().await;
     restored.http.put("notes/a", json!({})).await.ok();
-    let (outage, mut lost) = (lost_at.elapsed(), Duration::ZERO);
+    let outage = lost_at.elapsed();
+    let mut lost = Duration::ZERO;
     for (writer, times) in acknowledged.map(RefCell::into_inner).iter().enumerate() {
         let first_lost = times.get(restored_batches(&restored.http, writer).await);
         lost = lost.max(first_lost.map_or(Duration::ZERO, |at| lost_at - *at));
@@ -105,7 +107,8 @@ async fn lose_all_hosts(mut cluster: Cluster, to: &str, prepare: impl Fn(Launch)
 }
 
 async fn total_losses(s3: Option<S3>) {
-    let (rounds, mut worst) = (setting("FOLKMOOT_LOSSES", 1), [Duration::ZERO; 2]);
+    let rounds = setting("FOLKMOOT_LOSSES", 1);
+    let mut worst = [Duration::ZERO; 2];
     for _ in 0..rounds {
         let cluster = Cluster::empty().await;
         let place = if s3.is_some() { "s3://backups".to_owned() } else { cluster.dir().display().to_string() };
@@ -173,9 +176,11 @@ async fn merged_changes_restore_each_time_and_a_torn_or_missing_file_is_named() 
     assert_eq!([newest.http.list("notes").await.len(), earlier.http.list("notes").await.len()], [11, 4]);
     assert!(restoring(&cluster, "early", &dir).with("--at=-1h").refused().await.failed(4).contains("oldest state"));
 
-    let (files, launch) = (changes(&dir), restoring(&cluster, "refused", &dir));
+    let files = changes(&dir);
+    let launch = restoring(&cluster, "refused", &dir);
     for file in [files.last().unwrap(), &files[0]] {
-        let (name, intact) = (file.file_name().unwrap().to_str().unwrap(), fs::read(file).unwrap());
+        let name = file.file_name().unwrap().to_str().unwrap();
+        let intact = fs::read(file).unwrap();
         fs::write(file, &intact[..intact.len() - 20]).unwrap();
         let refused = launch.refused().await;
         assert!(refused.failed(8).split_once("that is intact").unwrap().0.contains(name), "{refused:?}");

@@ -68,7 +68,8 @@ async fn the_pages_of_changes_list_each_visible_change_once_and_the_newest_first
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
     let list = async |query: &str, headers: &[(&str, &str)]| {
-        let (mut all, mut after) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut after = String::new();
         loop {
             let path = format!("/v1/changes?from=-1h&limit=2{query}{after}");
             let page = http.ask("GET", &path, headers, Value::Null).await.ok();

@@ -124,8 +124,10 @@ async fn liar(n: u8, cluster: ClusterId, target: NodeId, address: String) {
     let config = net::Config { seeds: vec![address], ..net::Config::loopback(Secret::new(&[n + 1; 32])) };
     let (handle, mut events) = net::start(config).unwrap();
     let replica = ReplicaId { node: handle.local(), incarnation: Incarnation([n; 16]) };
-    let (name, software) = (format!("liar-{n}"), "garbage/1".to_owned());
-    let (cluster, store) = (Some(cluster), StoreId([5; 16]));
+    let name = format!("liar-{n}");
+    let software = "garbage/1".to_owned();
+    let cluster = Some(cluster);
+    let store = StoreId([5; 16]);
     let hello =
         Message::Hello(Hello { replica, cluster, name, software, store, evidence: None, founding: Founding::Never })
             .encode();
@@ -181,7 +183,8 @@ async fn a_thousand_malformed_requests_are_refused_and_counted() {
     let documents = cluster[0].http.cluster().await["documents"].clone();
     let address = cluster[0].ready.api.trim_start_matches("http://").to_owned();
     let mut dice = StdRng::seed_from_u64(SEED);
-    let (mut refused, mut hung_up) = (0, 0);
+    let mut refused = 0;
+    let mut hung_up = 0;
     for n in 0..REQUESTS {
         let request = malformed_request(n, &mut dice, &address);
         match answer_to(&address, &request).await {

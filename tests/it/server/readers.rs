@@ -22,7 +22,8 @@ const OF_THE_CLUSTER: [&str; 11] = [
 /// A node with a cluster key and a webhook. All its data is called `hidden`, except the document `open/visible`.
 async fn filled() -> Cluster {
     let mut cluster = Cluster::empty().await;
-    let (alerts, closed) = (cluster.dir().join("alerts.toml"), format!("127.0.0.1:{}", free_port()));
+    let alerts = cluster.dir().join("alerts.toml");
+    let closed = format!("127.0.0.1:{}", free_port());
     std::fs::write(&alerts, format!("webhook = 'http://{closed}/hook-secret'\nwebhook_authorization = 'hook-secret'"))
         .unwrap();
     let launch = Launch { listen: "/ip4/0.0.0.0/tcp/0".to_owned(), ..cluster.next("sled") };
@@ -96,8 +97,10 @@ async fn a_reader_sees_the_state_of_the_cluster_and_no_secret() {
     }
 
     let documents = [("tokens", admin["id"].as_str().unwrap()), ("hidden", "hidden")];
-    let (of_admin, of_reader) = (read_all(node, &admin, &documents).await, read_all(node, &reader, &documents).await);
-    let (join, secret) = (node.cli(&["invite"]).await, admin["secret"].as_str().unwrap());
+    let of_admin = read_all(node, &admin, &documents).await;
+    let of_reader = read_all(node, &reader, &documents).await;
+    let join = node.cli(&["invite"]).await;
+    let secret = admin["secret"].as_str().unwrap();
     for text in [&join.ok()[30..60], &blake3::hash(secret.as_bytes()).to_string()] {
         assert!(!paths_with(&of_admin, text).is_empty(), "the search does not find {text}");
         assert_eq!(paths_with(&of_reader, text), [""; 0]);

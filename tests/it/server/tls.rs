@@ -72,7 +72,9 @@ fn client_string(addresses: &[&str], token: &str, ca: &str) -> String {
 async fn other_hosts_need_tls_and_verify_the_node_with_the_ca_of_any_member() {
     let cluster = keyed_pair().await;
     let node = &cluster[1];
-    let (url, ca, token) = (&node.ready.api, save_ca(&cluster[0]).await, token(node).await);
+    let url = &node.ready.api;
+    let ca = save_ca(&cluster[0]).await;
+    let token = token(node).await;
     assert!(url.starts_with("https://") && !url.contains("0.0.0.0"), "{url}");
 
     let plain = Http::new(&url.replace("https:", "http:"));
@@ -130,9 +132,11 @@ async fn an_insecure_node_accepts_plain_http_and_tls_from_other_hosts() {
 
 #[tokio::test]
 async fn a_client_string_reaches_only_the_cluster_of_its_ca() {
-    let (ours, theirs) = (Cluster::start(1).await, Cluster::start(1).await);
+    let ours = Cluster::start(1).await;
+    let theirs = Cluster::start(1).await;
     let [url, foreign] = [&ours, &theirs].map(|cluster| cluster[0].ready.api.replace("http:", "https:"));
-    let (ca, token) = (save_ca(&ours[0]).await, token(&ours[0]).await);
+    let ca = save_ca(&ours[0]).await;
+    let token = token(&ours[0]).await;
     let string = client_string(&["https://127.0.0.1:1", &foreign, &url], &token, &ca);
     let connect = [("FOLKMOOT_CONNECT", &*string)];
     cli(&["put", "vms/a", "{}"], &connect).await.ok();
@@ -201,7 +205,8 @@ async fn a_secret_in_the_wrong_place_is_refused_and_not_printed() {
 async fn local_commands_use_the_socket_in_the_data_directory() {
     let mut cluster = Cluster::start(1).await;
     let dir = cluster[0].launch.data_dir.clone();
-    let (socket, config) = (dir.join("api.sock"), dir.with_extension("toml"));
+    let socket = dir.join("api.sock");
+    let config = dir.with_extension("toml");
     assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let local = [("FOLKMOOT_DATA_DIR", dir.to_str().unwrap())];
     cli(&["put", "vms/a", "{}"], &local).await.ok();

@@ -24,13 +24,15 @@ async fn statuses(cluster: &Cluster, token: &Value) -> [u16; 3] {
 #[ignore = "slow"]
 async fn tokens_work_on_both_sides_of_a_partition_and_a_revocation_survives_a_concurrent_write() {
     let mut cluster = Cluster::start(3).await;
-    let (old, kept) = (create(&cluster[0], "old").await, create(&cluster[0], "kept").await);
+    let old = create(&cluster[0], "old").await;
+    let kept = create(&cluster[0], "kept").await;
     cluster.agree().await;
     cluster.partition(&[&[0, 1], &[2]]).await;
     assert_eq!(statuses(&cluster, &old).await, [200; 3]);
 
     // Both sides create the same name. The side without a quorum revokes a token.
-    let (west, east) = (create(&cluster[0], "new").await, create(&cluster[2], "new").await);
+    let west = create(&cluster[0], "new").await;
+    let east = create(&cluster[2], "new").await;
     assert_eq!((status(&cluster[2], &east).await, status(&cluster[2], &west).await), (200, 401));
     let revoked = cluster[2].cli(&["token", "rm", "old"]).await;
     assert!(revoked.ok().starts_with("revoked old.") && revoked.stderr.contains("node-0"), "{revoked:?}");
@@ -167,9 +169,11 @@ async fn a_command_waits_for_the_rate_of_its_token() {
 async fn one_token_cannot_use_up_the_idempotency_keys() {
     let mut cluster = Cluster::empty().await;
     cluster.launch(cluster.next("redb").with("--idempotency-keys=8")).await;
-    let (greedy, other) = (create(&cluster[0], "greedy").await, create(&cluster[0], "other").await);
+    let greedy = create(&cluster[0], "greedy").await;
+    let other = create(&cluster[0], "other").await;
     let put = async |token: &Value, key: usize| {
-        let (authorization, key) = (format!("Bearer {}", token["secret"].as_str().unwrap()), key.to_string());
+        let authorization = format!("Bearer {}", token["secret"].as_str().unwrap());
+        let key = key.to_string();
         let headers = [("authorization", &*authorization), ("idempotency-key", &*key)];
         cluster[0].http.ask("PUT", "/v1/docs/builds/a", &headers, json!({})).await
     };
@@ -184,7 +188,8 @@ async fn one_token_cannot_use_up_the_idempotency_keys() {
 #[tokio::test]
 async fn a_clock_that_is_far_ahead_deletes_only_tokens_that_have_really_expired() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     let valid = create(node, "valid").await;
     let mut fields = http.list("tokens").await.remove(0).1;
     let put = |n| json!({ "op": "put", "collection": "tokens", "id": format!("copy.{n}"), "fields": fields });

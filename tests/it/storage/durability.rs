@@ -57,7 +57,8 @@ async fn kill_minus_nine_loses_no_acknowledged_write_on_redb() {
 #[ignore = "slow"]
 async fn a_killed_receiver_keeps_the_writes_that_it_confirmed() {
     for store in ["sled", "redb"] {
-        let (mut cluster, mut workload) = (Cluster::start_on(&[store]).await, Workload::default());
+        let mut cluster = Cluster::start_on(&[store]).await;
+        let mut workload = Workload::default();
         workload.receive_until_killed(&mut cluster[0]).await;
         cluster.restart(0).await;
         verify(&cluster[0].http, 0, &workload.ledger).await;
@@ -98,7 +99,9 @@ impl Workload {
     pub async fn run_until_killed(&mut self, node: &mut Node, fills_log: bool) {
         self.round += 1;
         let Self { round, ledger, large, kept, busy } = self;
-        let (round, http, dir) = (*round, node.http.clone(), node.launch.data_dir.clone());
+        let round = *round;
+        let http = node.http.clone();
+        let dir = node.launch.data_dir.clone();
         is_voter(&http).await;
         if kept.is_held {
             kept.toggle(&http, "kept").await.expect("a release");
@@ -130,7 +133,8 @@ impl Workload {
     pub async fn receive_until_killed(&mut self, node: &mut Node) {
         let dir = tempfile::tempdir().unwrap();
         let mut writer = Launch::new(dir.path(), "writer", "sled").joining(node.address()).start().await;
-        let (http, written) = (&writer.http.clone(), &RefCell::new(&mut self.ledger.written));
+        let http = &writer.http.clone();
+        let written = &RefCell::new(&mut self.ledger.written);
         crate::harness::until("a write on both nodes", Duration::from_secs(60), async || {
             let reply = http.put("notes/joined?durability=replicas:2", json!({ "n": 1 })).await;
             if reply.status == 200 { Ok(()) } else { Err(String::from_utf8_lossy(&reply.body).into_owned()) }
@@ -151,7 +155,8 @@ impl Workload {
 
     /// Call this after each run, when the node has started again.
     pub async fn verify(&mut self, node: &Node) {
-        let (http, round) = (&node.http, self.round);
+        let http = &node.http;
+        let round = self.round;
         verify(http, round, &self.ledger).await;
         for n in (1..=self.large).rev().take(LARGE_DOCUMENTS) {
             assert!(http.fields(&large_name(n)).await == large_fields(n), "round {round}: lost a large write");
@@ -241,7 +246,9 @@ async fn write_until_killed(
     let http = node.http.clone();
     let first = |client| ledger.overwritten.get(&own_document(client)).map_or(0, |(_, tried)| *tried);
     let clients = (0..CLIENTS).map(|client| {
-        let (http, acknowledged, first) = (&http, &acknowledged, first(client));
+        let http = &http;
+        let acknowledged = &acknowledged;
+        let first = first(client);
         async move {
             let mut reported = ClientWrites { overwritten: (0, first), ..ClientWrites::default() };
             for n in 0.. {

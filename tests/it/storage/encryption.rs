@@ -53,7 +53,8 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 fn readable(data_dir: &Path) -> BTreeSet<(String, &'static str)> {
     let mut found = BTreeSet::new();
     for (file, bytes) in contents(data_dir) {
-        let (dir, text) = (file.parent().unwrap().display().to_string(), String::from_utf8_lossy(&bytes));
+        let dir = file.parent().unwrap().display().to_string();
+        let text = String::from_utf8_lossy(&bytes);
         let data = [ID, FIELD, VALUE, LOCK].into_iter().filter(|m| text.contains(&m[..6]) || text.contains(&m[6..]));
         let keys = [NODE_KEY, CLUSTER_KEYS].into_iter().filter(|marker| text.contains(marker));
         found.extend(data.chain(keys).map(|marker| (dir.clone(), marker)));
@@ -104,7 +105,8 @@ async fn no_file_shows_the_data_and_a_killed_node_loses_nothing() {
 #[tokio::test]
 async fn a_key_that_does_not_fit_changes_no_file() {
     let mut cluster = Cluster::start(1).await;
-    let (key, other) = (new_key(cluster.dir(), "key").await, new_key(cluster.dir(), "other").await);
+    let key = new_key(cluster.dir(), "key").await;
+    let other = new_key(cluster.dir(), "other").await;
     // With peers, a node would set a damaged store aside.
     let keyless = cluster.next("sled");
     cluster.launch(keyless.clone().with(flag(&key))).await;
@@ -156,7 +158,8 @@ async fn a_flipped_bit_is_found_and_unsent_writes_are_salvaged() {
 #[tokio::test]
 async fn the_users_key_alone_restores_a_checkpoint() {
     let cluster = Cluster::empty().await;
-    let (key, other) = (new_key(cluster.dir(), "key").await, new_key(cluster.dir(), "other").await);
+    let key = new_key(cluster.dir(), "key").await;
+    let other = new_key(cluster.dir(), "other").await;
     let [backups, copy] = ["backups", "copy"].map(|name| cluster.dir().join(name).display().to_string());
     let launch = Launch::new(cluster.dir(), "lost", "sled").with(flag(&key)).with(format!("--checkpoint-to={backups}"));
     let mut lost = launch.start().await;
@@ -192,7 +195,8 @@ async fn the_users_key_alone_restores_a_checkpoint() {
 #[tokio::test]
 async fn a_node_keeps_its_data_and_its_checkpoints_after_a_change_of_the_key() {
     let cluster = Cluster::empty().await;
-    let (old, new) = (new_key(cluster.dir(), "old").await, new_key(cluster.dir(), "new").await);
+    let old = new_key(cluster.dir(), "old").await;
+    let new = new_key(cluster.dir(), "new").await;
     let keyless = Launch::new(cluster.dir(), "node", "sled");
     let mut node = keyless.clone().with(flag(&old)).start().await;
     plant(&node, 1).await;

@@ -49,7 +49,8 @@ impl Log {
 
     /// Replaces the whole log of a node with this copy, changed by `fault`.
     fn install(&self, data_dir: &Path, fault: Fault<'_>) {
-        let (mut log, dir) = (self.clone(), files::log_dir(data_dir));
+        let mut log = self.clone();
+        let dir = files::log_dir(data_dir);
         fault(&mut log);
         files::below(&dir).into_iter().for_each(|file| fs::remove_file(file).unwrap());
         fs::write(dir.join("WATERMARK"), log.watermark).unwrap();
@@ -96,7 +97,9 @@ async fn a_damaged_or_foreign_log_without_peers_is_refused() {
         cluster[0].kill();
 
         let good = Log::read(&dir);
-        let (middle, newest, last) = (good.sector_of("middle"), good.sector_of("newest"), good.end() - SECTOR_BYTES);
+        let middle = good.sector_of("middle");
+        let newest = good.sector_of("newest");
+        let last = good.end() - SECTOR_BYTES;
         let flip_after_power_cut = |log: &mut Log| {
             log.flip(last);
             log.watermark.clone_from(&old);
@@ -179,7 +182,8 @@ async fn a_single_node_with_a_damaged_log_is_rescued() {
     cluster[0].kill();
 
     let good = Log::read(&dir);
-    let (middle, newest) = (good.sector_of("middle"), good.sector_of("newest"));
+    let middle = good.sector_of("middle");
+    let newest = good.sector_of("newest");
     let faults: [(Fault<'_>, &str, usize); 4] = [
         (&|log| log.flip(middle), "no acknowledged write", 3),
         (&|log| log.watermark[0] ^= 1, "does not tell", 3),
@@ -201,7 +205,8 @@ async fn a_single_node_with_a_damaged_log_is_rescued() {
     cluster[0].launch.join = vec!["/ip4/127.0.0.1/tcp/1".to_owned()];
     cluster.restart(0).await;
     cluster[0].stop().await;
-    let (damaged, file) = (files::set_aside(&dir).remove(0), cluster.dir().join("last.checkpoint"));
+    let damaged = files::set_aside(&dir).remove(0);
+    let file = cluster.dir().join("last.checkpoint");
     let warning = rescue(&dir.join("store"), &file).await.stderr;
     assert!(warning.contains(&format!("{} instead", damaged.file_name().unwrap().display())), "{warning}");
     fs::remove_file(&file).unwrap();

@@ -34,7 +34,8 @@ fn flush(store: &mut Store, generation: u8, mut on_step: impl FnMut(FlushStep)) 
 
 /// Asserts that the store has exactly the rows of one generation, and returns it.
 fn generation(store: &Store) -> u8 {
-    let (mut found, mut expected) = (BTreeMap::new(), BTreeMap::new());
+    let mut found = BTreeMap::new();
+    let mut expected = BTreeMap::new();
     for tree in Tree::ALL {
         let mut visit = |key: &[u8], value: &[u8]| {
             found.insert((tree, key.to_vec()), value.to_vec());
@@ -52,7 +53,8 @@ fn generation(store: &Store) -> u8 {
 /// each with the generation that it must have.
 fn interrupt(mut store: Store, source: &Path) -> Vec<(PathBuf, u8)> {
     flush(&mut store, 1, drop).unwrap();
-    let (mut steps, mut copies) = (Vec::new(), Vec::new());
+    let mut steps = Vec::new();
+    let mut copies = Vec::new();
     let mut copy = |steps: &[FlushStep]| {
         let copy = source.with_extension(copies.len().to_string());
         run("cp", &["-a", "--sparse=always", source.to_str().unwrap(), copy.to_str().unwrap()]);
@@ -191,7 +193,8 @@ fn a_full_disk_in_a_large_flush_only_delays_it() {
     for (kind, step) in KINDS.into_iter().flat_map(|kind| [(kind, Written), (kind, Applied)]) {
         let dir = tempfile::tempdir().unwrap();
         let mounted = Mounted::new(dir.path(), &["-t", "tmpfs", "-o", "size=64m"], "tmpfs");
-        let (mut store, ballast) = (open(&mounted.0, kind, None).unwrap(), mounted.0.join("ballast"));
+        let mut store = open(&mounted.0, kind, None).unwrap();
+        let ballast = mounted.0.join("ballast");
         let failed = flush(&mut store, 1, |now| _ = (now == step).then(|| fill(&ballast)));
         assert!(matches!(failed, Err(StoreError::Full { .. })), "{failed:?}");
         fs::remove_file(&ballast).unwrap();
@@ -203,7 +206,8 @@ fn a_full_disk_in_a_large_flush_only_delays_it() {
 
 #[test]
 fn an_old_redo_file_is_ignored_and_a_lost_damaged_or_foreign_one_is_reported() {
-    let (dir, kind) = (tempfile::tempdir().unwrap(), StoreKind::Redb);
+    let dir = tempfile::tempdir().unwrap();
+    let kind = StoreKind::Redb;
     let [data, other] = ["data", "other"].map(|name| dir.path().join(name));
     let (synced, _) = interrupt(open(&data, kind, None).unwrap(), &data).remove(3);
     let file = fs::read(redo(&synced)).unwrap();
@@ -233,7 +237,8 @@ async fn a_node_that_is_killed_after_a_large_catch_up_keeps_it_and_its_next_writ
     let mut cluster = Cluster::start_on(&["memory"]).await;
     load(&cluster[0].http, 0..DOCUMENTS).await;
     for store in ["sled", "redb"] {
-        let (new, start) = (cluster.add(store).await, Instant::now());
+        let new = cluster.add(store).await;
+        let start = Instant::now();
         while cluster[new].http.get("/readyz").await.status != 200 {
             assert!(start.elapsed() < Duration::from_secs(120), "no catch-up");
             tokio::time::sleep(Duration::from_millis(10)).await;

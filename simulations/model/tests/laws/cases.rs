@@ -41,7 +41,8 @@ pub fn all() -> Vec<Case> {
     let flags = [false, true].map(|disable_wins| Kind::Flag { disable_wins });
     let plain = [Kind::Lww, Kind::Mv, Kind::Fww, Kind::Max, Kind::Min, Kind::Pncounter, Kind::Gcounter];
     let of_keys = Vec::from_iter(plain.into_iter().chain(flags).chain(resolvers.map(Kind::Contested)));
-    let (field, map) = (|kind| Usage { kind, inner: Kind::Undeclared }, |inner| Usage { kind: Kind::Map, inner });
+    let field = |kind| Usage { kind, inner: Kind::Undeclared };
+    let map = |inner| Usage { kind: Kind::Map, inner };
     let inferred = [map(Kind::Lww), map(Kind::Pncounter), map(Kind::Undeclared)];
     let mut cases = Vec::new();
     let fields = of_keys.iter().copied().chain([Kind::Orset, Kind::Gset, Kind::Text, Kind::Json]).map(field);
@@ -63,7 +64,8 @@ pub fn all() -> Vec<Case> {
 
 fn starts(field: Field, usage: Usage) -> Vec<Case> {
     let act = |at, change, route| Step::Act(at, Action::new(change, route));
-    let (empty, written) = (act(0, Change::Other, Route::Put), act(0, Change::Set(0), Route::Operations));
+    let empty = act(0, Change::Other, Route::Put);
+    let written = act(0, Change::Set(0), Route::Operations);
     let actions = usage.actions();
     let is_edit = |it: &&Action| matches!(it.change, Change::Incr(4) | Change::Add("z") | Change::Edit(0));
     let edit = actions.iter().filter(is_edit).find(|it| it.first.is_none() && it.route == Route::Operations);
@@ -128,7 +130,8 @@ fn schemas(field: &Field) -> (Schema, driver::Schema) {
 
 fn describe(field: &Field, usage: Usage) -> String {
     let name = |kind, inner| if kind == Kind::Map { format!("Map of {inner:?}") } else { format!("{kind:?}") };
-    let (declared, used) = (name(field.kind, field.inner), name(usage.kind, usage.inner));
+    let declared = name(field.kind, field.inner);
+    let used = name(usage.kind, usage.inner);
     if declared == used { declared } else { format!("{declared} used as {used}") }
 }
 

@@ -97,8 +97,10 @@ impl Replica {
 
     pub fn apply(&mut self, Ops { first, time, ops }: &Ops) {
         for (op, seq) in ops.iter().zip(first.seq()..) {
-            let (dot, at) = (Dot::new(first.slot(), seq), HybridTime::from_ms(1_000_000 + time));
-            let (entry, mut packed) = (EntryRef { dot, at, value: op.value.as_deref() }, Vec::new());
+            let dot = Dot::new(first.slot(), seq);
+            let at = HybridTime::from_ms(1_000_000 + time);
+            let entry = EntryRef { dot, at, value: op.value.as_deref() };
+            let mut packed = Vec::new();
             apply_op(self.document.entries_of(&op.key), &op.supersedes, entry, &mut packed);
             self.document.put(&op.key, &packed);
         }
@@ -106,7 +108,8 @@ impl Replica {
 
     fn view(&self, schema: &Schema) -> Option<DocumentView> {
         let mut view = DocumentView::of(&self.document, &schema.schema, &self.table)?;
-        let (policies, custom_resolvers) = (&Policies::default(), &CustomResolvers::default());
+        let policies = &Policies::default();
+        let custom_resolvers = &CustomResolvers::default();
         schema.detector.settle(
             NAME,
             &mut view,

@@ -36,7 +36,8 @@ impl<'a> Faults<'a> {
         self.programs += 1;
         self.unspecified += usize::from(world.has_ended);
         let Err(fault) = result else { return };
-        let (mut steps, shortened) = (steps.to_vec(), self.shortened.entry(&case.family).or_default());
+        let mut steps = steps.to_vec();
+        let shortened = self.shortened.entry(&case.family).or_default();
         let is_long = steps.iter().filter(|step| matches!(step, Step::Act(..))).count() > 2;
         *shortened += usize::from(is_long);
         if is_long && *shortened > SHORTENED_MAX {
@@ -96,7 +97,8 @@ impl<'a> Faults<'a> {
             });
             writeln!(report, "  => {}", fault.text).unwrap();
         }
-        let (programs, faults) = (self.programs, self.groups.values().map(|group| group.count).sum::<usize>());
+        let programs = self.programs;
+        let faults = self.groups.values().map(|group| group.count).sum::<usize>();
         println!("{report}\n{programs} programs, {faults} faults, {} ended at an unspecified value", self.unspecified);
         assert!(self.groups.is_empty(), "{} kinds of faults", self.groups.len());
     }

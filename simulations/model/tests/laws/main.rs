@@ -21,7 +21,8 @@ use world::{REPLICAS, Step, World};
 
 #[test]
 fn sampled_pairs_merge_as_the_page_says() {
-    let (cases, pairs) = (cases::all(), setting("FOLKMOOT_PROGRAMS", 3_000));
+    let cases = cases::all();
+    let pairs = setting("FOLKMOOT_PROGRAMS", 3_000);
     check(&cases, |case, started, rng, faults| {
         for _ in 0..pairs.div_ceil(cases.len()) {
             let [a, b] = [(); 2].map(|()| case.actions[rng.below(case.actions.len())]);
@@ -34,7 +35,8 @@ fn sampled_pairs_merge_as_the_page_says() {
 #[test]
 fn pairs_that_once_failed_merge_as_the_page_says() {
     use Change::{Delete, Edit, Same, Set};
-    let (op, patch) = (|change| Action::new(change, Route::Operations), |change| Action::new(change, Route::JsonPatch));
+    let op = |change| Action::new(change, Route::Operations);
+    let patch = |change| Action::new(change, Route::JsonPatch);
     let pairs = [
         ("Pncounter, written", op(Delete), Action::new(Set(2), Route::Put)),
         ("Undeclared used as Lww, written", op(Set(1)), op(Same)),
@@ -148,7 +150,8 @@ fn check_programs(programs: usize) {
 
 /// Starts each case, and lets `programs` run on it. Uses all processors.
 fn check<'a>(cases: &'a [Case], programs: impl Fn(&'a Case, &World<'a>, &mut Rng, &mut Faults<'a>) + Sync) {
-    let (next, seed) = (AtomicUsize::new(0), setting("FOLKMOOT_SEED", 1) as u64);
+    let next = AtomicUsize::new(0);
+    let seed = setting("FOLKMOOT_SEED", 1) as u64;
     let work = || {
         let mut faults = Faults::default();
         while let Some(case) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {

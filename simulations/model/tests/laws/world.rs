@@ -85,14 +85,16 @@ impl<'a> World<'a> {
                 Ok(())
             }
             Step::Sync(from, to) => {
-                let (seen, schema) = (self.nodes[from].seen, self.nodes[from].schema);
+                let seen = self.nodes[from].seen;
+                let schema = self.nodes[from].schema;
                 let node = &mut self.nodes[to];
                 if node.seen.union(seen) == node.seen && schema <= node.schema {
                     return Ok(());
                 }
                 let new = self.log.iter().enumerate().filter(|(n, _)| seen.contains(*n) && !node.seen.contains(*n));
                 new.for_each(|(_, ops)| node.replica.apply(ops));
-                (node.seen, node.schema) = (node.seen.union(seen), node.schema.max(schema));
+                node.seen = node.seen.union(seen);
+                node.schema = node.schema.max(schema);
                 self.tell(|| format!("{from} -> {to}"));
                 self.check(to)
             }
@@ -108,7 +110,8 @@ impl<'a> World<'a> {
 
     /// Returns false if nothing was written.
     fn transact(&mut self, at: usize, writes: &[Write]) -> Result<bool, Fault> {
-        let (before, first) = (self.nodes[at].clone(), self.history.next());
+        let before = self.nodes[at].clone();
+        let first = self.history.next();
         let (schema, parsed) = &self.case.schemas[before.schema];
         self.time += 1;
         for (n, write) in writes.iter().enumerate() {

@@ -21,7 +21,8 @@ pub fn diagnose(facts: &Facts) -> Report {
 
 fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     let NodeFacts { config, has_key, presence, process, files, sync_ms, live, .. } = facts;
-    let (settings, view) = (&config.settings, live.as_ref().ok().map(|live| &live.view));
+    let settings = &config.settings;
+    let view = live.as_ref().ok().map(|live| &live.view);
     let state = facts.failure.as_deref().map_or_else(|| node::state(presence, process, live), node::failed);
     let mut findings = vec![node::settings(config, has_key, presence), state, synchronized];
     findings.extend(facts.has_bad_api_variable.then(node::bad_api_variable));

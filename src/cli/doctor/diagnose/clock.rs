@@ -22,7 +22,9 @@ pub fn synchronized(is_synchronized: &Probe<bool>) -> Finding {
 
 pub fn skew(offsets: &[Offset], skew_ms_max: u64) -> Vec<Finding> {
     let check = Check("clock.skew");
-    let (mut findings, mut good, mut silent) = (Vec::new(), Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut good = Vec::new();
+    let mut silent = Vec::new();
     for Offset { member, ahead_ms } in offsets {
         let fix = format!("Check the time service on {member} and on this host");
         match *ahead_ms {

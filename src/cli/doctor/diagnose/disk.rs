@@ -200,7 +200,8 @@ mod tests {
     #[test]
     fn the_user_of_the_node_must_be_able_to_write_the_checkpoints() {
         let diagnose = |kind, uid, mode| {
-            let (checkpoint_mount, checkpoint_dir) = (Some(mount(kind, 2, 0)), Some(entry("/b", uid, mode)));
+            let checkpoint_mount = Some(mount(kind, 2, 0));
+            let checkpoint_dir = Some(entry("/b", uid, mode));
             let files = Files { checkpoint_mount, checkpoint_dir, ..files() };
             checkpoints(&config("checkpoint_to = '/b'").settings, &files, false)
         };

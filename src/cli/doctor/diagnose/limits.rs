@@ -92,7 +92,8 @@ mod tests {
     #[test]
     fn the_state_is_compared_with_the_lower_of_the_two_limits() {
         let process = |cgroup_mib: u64, resident_mib: u64| {
-            let (cgroup_memory_bytes, resident_bytes) = (Some(cgroup_mib << 20), resident_mib << 20);
+            let cgroup_memory_bytes = Some(cgroup_mib << 20);
+            let resident_bytes = resident_mib << 20;
             Ok(Process {
                 pid: Some(7),
                 host_memory_bytes: 4 << 30,

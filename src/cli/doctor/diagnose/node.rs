@@ -176,7 +176,8 @@ pub(super) mod tests {
             "node": "me", "cluster_id": "c", "version": "1.0.0", "members": members,
             "clock_digest": "", "state_digest": "",
         });
-        let (view, peers) = (answer(view), Ok(answers(peers)));
+        let view = answer(view);
+        let peers = Ok(answers(peers));
         Live { view, peers, voters: Err(String::new()), key: None, not_ready: Ok(None), offsets: Vec::new() }
     }
 
@@ -189,7 +190,8 @@ pub(super) mod tests {
     #[test]
     fn a_join_string_from_before_a_rotation_is_a_warning() {
         let string = JoinString::for_new_cluster(&["/dns/a/tcp/1".into(), "/dns/b/tcp/1".into()]).unwrap();
-        let (number, joins) = (string.key_number(), [Join::String(string)]);
+        let number = string.key_number();
+        let joins = [Join::String(string)];
         assert!(join_string(&joins, &key(number)).is_none());
         join_string(&joins, &key(number + 1)).unwrap().assert(Level::Warning, &["old cluster key", "invite"]);
     }
@@ -220,7 +222,8 @@ pub(super) mod tests {
 
     #[test]
     fn the_finding_about_the_settings_names_their_file() {
-        let (denied, stranger) = (Err("Permission denied".to_owned()), Presence::Unknown(String::new()));
+        let denied = Err("Permission denied".to_owned());
+        let stranger = Presence::Unknown(String::new());
         settings(&config(""), &denied, &stranger).assert(Level::Unknown, &["as root"]);
         let settings = |config: &Config, has_key: &Probe<bool>| settings(config, has_key, &Presence::Stopped);
         settings(&config(""), &denied).assert(Level::Failure, &["denied"]);
@@ -231,7 +234,8 @@ pub(super) mod tests {
 
     #[test]
     fn a_silent_node_is_a_failure_only_if_it_certainly_runs() {
-        let (runs, hangs) = (Presence::Runs { pid: Some(7) }, Silence::NoAnswer("late".to_owned()));
+        let runs = Presence::Runs { pid: Some(7) };
+        let hangs = Silence::NoAnswer("late".to_owned());
         let diagnose = |presence: &Presence, is_paused, silence: &Silence| {
             state(presence, &Ok(Process { pid: Some(7), is_paused, ..Process::default() }), &Err(silence.clone()))
         };

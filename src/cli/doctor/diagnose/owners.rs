@@ -11,7 +11,9 @@ const CHECK: Check = Check("disk.permissions");
 const SECRET_FILES: [&str; 2] = ["node.key", "cluster.keys"];
 
 pub fn diagnose(files: &Files) -> Vec<Finding> {
-    let (dir, user, owner) = (files.dir.path.display(), &files.user, &files.dir.owner);
+    let dir = files.dir.path.display();
+    let user = &files.user;
+    let owner = &files.dir.owner;
     if !files.dir.is_dir {
         return vec![CHECK.failure(format!("{dir} is not a directory"), "Choose another data_dir")];
     }
@@ -40,7 +42,9 @@ pub fn diagnose(files: &Files) -> Vec<Finding> {
 }
 
 fn access(files: &Files) -> Option<Finding> {
-    let (dir, user, owner) = (files.dir.path.display(), &files.user, &files.dir.owner);
+    let dir = files.dir.path.display();
+    let user = &files.user;
+    let owner = &files.dir.owner;
     match &files.writable {
         Err(error) if user == owner || user.uid == 0 => Some(CHECK.failure(
             format!("cannot write to {dir}: {error}"),
@@ -55,10 +59,12 @@ fn access(files: &Files) -> Option<Finding> {
 
 /// A start as root leaves files that the user of the service cannot open.
 fn strangers(files: &Files) -> Option<Finding> {
-    let (dir, owner) = (files.dir.path.display(), &files.dir.owner);
+    let dir = files.dir.path.display();
+    let owner = &files.dir.owner;
     // A volume of a container often belongs to root, although another user runs the node.
     let strange = files.listing.entries.iter().filter(|entry| owner.uid != 0 && entry.owner != *owner);
-    let (first, count) = (strange.clone().next()?, many(strange.count() as u64, "file"));
+    let first = strange.clone().next()?;
+    let count = many(strange.count() as u64, "file");
     Some(CHECK.failure(
         format!("{dir} belongs to {}, but has {count} of other users, such as {}", owner.name, first.path.display()),
         format!("Stop the node, and run `chown -R {}: {dir}`", owner.name),
@@ -83,7 +89,8 @@ fn open_secret(entry: &Entry, dir: &Entry) -> Option<Finding> {
 
 /// Root can read such a file, so the settings look valid to a doctor that runs as root.
 fn unreadable(input: &Entry, files: &Files) -> Option<Finding> {
-    let (path, owner) = (input.path.display(), &files.dir.owner);
+    let path = input.path.display();
+    let owner = &files.dir.owner;
     (owner.uid != 0 && input.owner != *owner && input.mode & 0o044 == 0).then(|| {
         CHECK.failure(
             format!("the user {} cannot read {path}, which belongs to {}", owner.name, input.owner.name),

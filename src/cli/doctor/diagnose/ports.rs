@@ -61,7 +61,8 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
     }
     let check = Check("ports.members");
     let diagnose = |member: &MemberView| {
-        let (name, peer) = (&member.name, peers.iter().flatten().find(|peer| peer.node == member.node));
+        let name = &member.name;
+        let peer = peers.iter().flatten().find(|peer| peer.node == member.node);
         let error = peer.and_then(|peer| peer.last_error.as_deref()).unwrap_or("it does not answer");
         match member.state.as_str() {
             "alive" | "left" | "unlinked" => peer.filter(|peer| peer.lagging).map(|_| {

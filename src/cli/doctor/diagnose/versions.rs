@@ -37,7 +37,9 @@ pub fn members(Live { view, peers, .. }: &Live) -> Option<Finding> {
         let text = refused.collect::<Vec<_>>().join("; ");
         return Some(check.failure(text, "Follow \"Upgrade\" in docs/cluster/operate.md"));
     }
-    let (mut same, mut different, mut unknown) = (0, Vec::new(), Vec::new());
+    let mut same = 0;
+    let mut different = Vec::new();
+    let mut unknown = Vec::new();
     for member in view.members.iter().filter(|member| !member.is_self && member.state != "left") {
         let is_linked = |peer: &&PeerView| peer.node == member.node && peer.link == "linked";
         match peers.iter().flatten().find(is_linked).and_then(|peer| peer.version.as_ref()) {

@@ -38,7 +38,8 @@ pub async fn output_of(program: &str, arguments: &[&str], bytes_max: u64) -> Pro
         let mut command = tokio::process::Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn()?;
-        let (mut printed, mut message) = (Vec::new(), Vec::new());
+        let mut printed = Vec::new();
+        let mut message = Vec::new();
         if let (Some(stdout), Some(stderr)) = (child.stdout.take(), child.stderr.take()) {
             stdout.take(bytes_max).read_to_end(&mut printed).await?;
             if !printed.is_empty() {

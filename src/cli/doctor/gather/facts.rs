@@ -61,10 +61,12 @@ impl Facts {
 
 impl NodeFacts {
     async fn gather(arguments: SettingArgs) -> Probe<Self> {
-        let (only_api, url) = (arguments.only_api(), arguments.api_url());
+        let only_api = arguments.only_api();
+        let url = arguments.api_url();
         // A socket or a DNS name is a valid address for a client, but not for the setting `api`.
         let is_no_setting = url.as_deref().is_some_and(|url| socket(url).is_err());
-        let (is_url, arguments) = (url.is_some(), if is_no_setting { arguments.without_api() } else { arguments });
+        let is_url = url.is_some();
+        let arguments = if is_no_setting { arguments.without_api() } else { arguments };
         // This step can hang too, because the settings depend on files in the data directory.
         let (config, join_error, presence, api, named) = bounded(move || {
             let (config, join_error) = load(&arguments.or_of_service())?;

@@ -137,7 +137,8 @@ impl Users {
 impl Listing {
     /// Follows no symbolic link. A running node may delete files at any moment, so a missing file is no error.
     fn read(dir: &Path, users: &Users) -> Self {
-        let (mut listing, mut dirs) = (Self::default(), VecDeque::from([dir.to_owned()]));
+        let mut listing = Self::default();
+        let mut dirs = VecDeque::from([dir.to_owned()]);
         while let Some(dir) = dirs.pop_front() {
             let found = fs::read_dir(&dir).inspect_err(|error| {
                 if error.kind() != io::ErrorKind::NotFound {
@@ -164,7 +165,8 @@ impl Listing {
 impl Mount {
     fn read(dir: &Path) -> Probe<Self> {
         let read = || -> io::Result<Self> {
-            let (space, (point, kind)) = (rustix::fs::statvfs(dir)?, mount_of(dir)?.unwrap_or_default());
+            let space = rustix::fs::statvfs(dir)?;
+            let (point, kind) = mount_of(dir)?.unwrap_or_default();
             let [free_bytes, total_bytes] = [space.f_bavail, space.f_blocks].map(|n| n.saturating_mul(space.f_frsize));
             Ok(Self { kind, point, device: fs::metadata(dir)?.dev(), free_bytes, total_bytes })
         };

@@ -55,7 +55,8 @@ impl Live {
             Ok(Err(error)) => return Err(Silence::NoAnswer(error.to_string())),
             Err(_) => return Err(Silence::NoAnswer(late())),
         };
-        let (members, keys) = (client.members(), client.keys());
+        let members = client.members();
+        let keys = client.keys();
         let others = view.members.iter().filter(|member| !member.is_self && member.state == "alive");
         let offsets = others.enumerate().map(async |(index, member)| {
             let ahead_ms = match index {

@@ -85,7 +85,8 @@ impl Seed {
         });
         let own: Vec<u16> = settings.listen.iter().filter_map(|address| Some(host_and_port(address)?.1)).collect();
         let tries = addresses.take(SEEDS_MAX).map(async |address| {
-            let (target, own) = (host_and_port(&address)?, own.clone());
+            let target = host_and_port(&address)?;
+            let own = own.clone();
             let reached =
                 bounded(move || connect(target, &own).map_err(|error| error.to_string())).await.transpose()?;
             Some(Self { address, reached })

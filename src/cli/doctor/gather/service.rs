@@ -36,7 +36,8 @@ pub(super) async fn has_read_only_checkpoints(config: &Config, presence: &Presen
     let (Presence::Runs { pid: Some(pid) }, Some(place)) = (presence, &config.settings.checkpoint_to) else {
         return false;
     };
-    let (root, place) = (Process::of(*pid).kernel_file("root"), PathBuf::from(place));
+    let root = Process::of(*pid).kernel_file("root");
+    let place = PathBuf::from(place);
     bounded(move || Ok(root.and_then(|root| is_read_only(&root, &place)))).await == Ok(Some(true))
 }
 

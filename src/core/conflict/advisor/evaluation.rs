@@ -28,7 +28,9 @@ pub fn evaluate(model: &Model, decisions: &[Decision]) -> Evaluation {
     let later: Vec<&Decision> = decisions.iter().filter(|d| d.at_ms > model.origin().until_ms).collect();
     let mut per_strategy = BTreeMap::<Resolver, OfStrategy>::new();
     let mut guesses = Vec::new();
-    let (mut answered, mut right, mut right_by_frequency) = (0, 0, 0);
+    let mut answered = 0;
+    let mut right = 0;
+    let mut right_by_frequency = 0;
     for decision in &later {
         per_strategy.entry(decision.strategy).or_default().chosen += 1;
         let advice = model.advise(&decision.case);
@@ -44,7 +46,8 @@ pub fn evaluate(model: &Model, decisions: &[Decision]) -> Evaluation {
         guesses.extend(Guess::of(model, &advice, decision));
     }
     let calibration = reliability(&guesses);
-    let (decisions, not_later) = (later.len(), decisions.len() - later.len());
+    let not_later = decisions.len() - later.len();
+    let decisions = later.len();
     Evaluation { decisions, not_later, answered, right, right_by_frequency, per_strategy, calibration }
 }
 
@@ -75,7 +78,8 @@ impl Guess {
 fn reliability(guesses: &[Guess]) -> Reliability {
     let answered = bins(guesses.iter().filter(|guess| guess.answered));
     let bins = bins(guesses.iter());
-    let (expected_error, expected_error_answered) = (expected_error(&bins), expected_error(&answered));
+    let expected_error_answered = expected_error(&answered);
+    let expected_error = expected_error(&bins);
     Reliability { expected_error, expected_error_answered, bins }
 }
 

@@ -125,7 +125,8 @@ impl fmt::Display for Why {
             Why::NeverSeen { place } => write!(f, "too few decisions on `{place}` to learn from"),
             Why::Rare { .. } => f.write_str("this looks like a case for a strategy that was rarely chosen"),
             Why::Unsure { nearest, confidence } => {
-                let (sure, need) = (confidence * 100.0, ANSWER_FROM * 100.0);
+                let sure = confidence * 100.0;
+                let need = ANSWER_FROM * 100.0;
                 write!(f, "the best guess is `{nearest}`, with a confidence of {sure:.0} %, but {need:.0} % are needed")
             }
         }

@@ -95,7 +95,8 @@ fn a_strategy_chosen_fewer_than_ten_times_is_never_advised() {
             decision.strategy != Resolver::Manual || manual <= 9
         }
     });
-    let (model, rare) = (train(&decisions).unwrap(), Resolver::Manual);
+    let model = train(&decisions).unwrap();
+    let rare = Resolver::Manual;
     assert!(!model.strategies().contains(&rare), "{:?}", model.strategies());
     for decision in decisions.iter().filter(|decision| decision.strategy == rare) {
         assert!(matches!(model.advise(&decision.case), Advice::Abstain(_)), "{decision:?}");

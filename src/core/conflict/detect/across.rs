@@ -95,11 +95,13 @@ impl RuleCheck {
 
     /// Evaluates the rules. This can take half a second for each rule.
     pub fn run(self) -> BrokenRules {
-        let (mut broken, empty) = (BrokenRules::default(), Collection::default());
+        let mut broken = BrokenRules::default();
+        let empty = Collection::default();
         let copies = |collection: &str| self.copies.get(collection).unwrap_or(&empty);
         for (collection, detector) in &self.detectors {
             let Found { listed, documents, reads, .. } = across(detector, copies(collection), copies);
-            (broken.documents, broken.reads) = (broken.documents + documents, broken.reads + reads);
+            broken.documents = broken.documents + documents;
+            broken.reads = broken.reads + reads;
             broken.by_collection.push((collection.clone(), listed.into_iter().map(Arc::new).collect()));
         }
         broken
@@ -266,8 +268,10 @@ fn bounds(
         Some(field) => item.get(field).and_then(Json::as_f64).unwrap_or(0.0),
         None => 0.0,
     };
-    let (joined, pairs) = (Join::of(&over.condition), collection.len().saturating_mul(items.len()));
-    let (mut by_value, mut parsed) = (BTreeMap::<String, (f64, u64)>::new(), Vec::new());
+    let joined = Join::of(&over.condition);
+    let pairs = collection.len().saturating_mul(items.len());
+    let mut by_value = BTreeMap::<String, (f64, u64)>::new();
+    let mut parsed = Vec::new();
     if let Some(join) = &joined {
         for (_, item) in items.iter() {
             let Some(key) = join.of_item(&item) else { continue };

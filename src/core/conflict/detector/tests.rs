@@ -105,14 +105,16 @@ fn prioritize_applies_its_criteria_in_order() {
 fn union_and_deep_merge_keep_what_either_side_has() {
     assert_eq!(settled("\"union\"", None, &[json!(["b", "a"]), json!(["c", "a"])]), json!(["a", "b", "c"]));
     assert_eq!(settled("\"union\"", None, &[json!(2), json!([1])]), json!([1, 2]));
-    let (newer, older) = (json!({"a": 1, "in": {"x": 1}}), json!({"a": 2, "b": 3, "in": {"y": 2}}));
+    let newer = json!({"a": 1, "in": {"x": 1}});
+    let older = json!({"a": 2, "b": 3, "in": {"y": 2}});
     assert_eq!(settled("\"deep_merge\"", None, &[newer, older]), json!({"a": 1, "b": 3, "in": {"x": 1, "y": 2}}));
 }
 
 #[test]
 fn three_way_keeps_both_changes_and_names_the_one_that_lost() {
     let base = json!({"image": "web:1", "replicas": 2, "ports": [{"name": "http", "port": 80}]});
-    let (mut scaled, mut upgraded) = (base.clone(), base.clone());
+    let mut scaled = base.clone();
+    let mut upgraded = base.clone();
     scaled["replicas"] = json!(5);
     scaled["image"] = json!("web:0");
     upgraded["image"] = json!("web:2");
@@ -265,7 +267,8 @@ fn a_fallback_for_an_unknown_base_is_a_warning_with_a_cause() {
 
 #[test]
 fn equal_siblings_are_a_conflict_if_their_changes_add_up() {
-    let (sum, values) = ("'three_way'\nmerge = { default = 'sum_of_changes' }", [json!(99), json!(99)]);
+    let sum = "'three_way'\nmerge = { default = 'sum_of_changes' }";
+    let values = [json!(99), json!(99)];
     assert_eq!(listed(sum, Ok(json!(100)), &values)[0].value, Some(json!(98)));
     assert!(listed(sum, Err(NoBase::Ambiguous), &values)[0].status.waits());
     assert_eq!(listed(sum, Err(NoBase::Independent), &values), []);

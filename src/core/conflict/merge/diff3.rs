@@ -28,7 +28,9 @@ pub(super) fn merged<'a>(
 ) -> Option<Vec<Json>> {
     let mut all = Vec::from_iter(sides.iter().enumerate().flat_map(|(side, list)| edits(side, base, list)));
     all.sort_by_key(|edit| (edit.start, edit.end));
-    let (mut merged, mut at, mut previous) = (Vec::new(), 0, &all[..0]);
+    let mut merged = Vec::new();
+    let mut at = 0;
+    let mut previous = &all[..0];
     let are_inside = |edits: &[Edit<'_>]| edits.iter().all(|edit| edit.is_inside);
     for here in all.chunk_by(|a, b| (a.start, a.end) == (b.start, b.end)) {
         let (Edit { start, end, after, .. }, others) = here.split_first()?;
@@ -44,7 +46,8 @@ pub(super) fn merged<'a>(
         } else {
             return None;
         }
-        (at, previous) = (*end, here);
+        at = *end;
+        previous = here;
     }
     merged.extend_from_slice(&base[at..]);
     (sides.iter().all(|side| keeps_changes(base, side, &merged)) && !doubles_a_name(sides, &merged)).then_some(merged)
@@ -54,12 +57,15 @@ fn edits<'a>(side: usize, base: &[Json], list: &'a [Json]) -> Vec<Edit<'a>> {
     let sources = align(base, list, is_similar).into_iter().enumerate();
     let kept = sources.filter_map(|(to, source)| if let Source::Kept(from) = source { Some((from, to)) } else { None });
     let single = |(from, to): (usize, usize)| {
-        let (old, new) = (base.get(from)?, list.get(to)?);
+        let old = base.get(from)?;
+        let new = list.get(to)?;
         let is_inside =
             old.is_array() && new.is_array() || old.is_object() && new.is_object() && identity(old) == identity(new);
         (old != new).then(|| Edit { side, start: from, end: from + 1, after: &list[to..=to], is_inside })
     };
-    let (mut edits, mut start, mut first) = (Vec::new(), 0, 0);
+    let mut edits = Vec::new();
+    let mut start = 0;
+    let mut first = 0;
     for (end, last) in kept.chain([(base.len(), list.len())]) {
         if end - start == last - first {
             edits.extend((start..end).zip(first..last).filter_map(single));
@@ -67,7 +73,8 @@ fn edits<'a>(side: usize, base: &[Json], list: &'a [Json]) -> Vec<Edit<'a>> {
             edits.push(Edit { side, start, end, after: &list[first..last], is_inside: false });
         }
         edits.extend(single((end, last)));
-        (start, first) = (end + 1, last + 1);
+        start = end + 1;
+        first = last + 1;
     }
     edits
 }
@@ -91,7 +98,8 @@ pub(super) fn keeps_changes(base: &[Json], side: &[Json], merged: &[Json]) -> bo
 
 /// True if the sides have put the same named element in different places.
 fn doubles_a_name(sides: &[&[Json]], merged: &[Json]) -> bool {
-    let (now, before) = (indexes(merged), Vec::from_iter(sides.iter().map(|side| indexes(side))));
+    let now = indexes(merged);
+    let before = Vec::from_iter(sides.iter().map(|side| indexes(side)));
     let mut repeated = merged.iter().filter_map(identity).filter(|it| now.get(it) == Some(&None));
     repeated.any(|it| before.iter().all(|side| side.get(&it) != Some(&None)))
 }

@@ -336,7 +336,8 @@ proptest! {
         let merged = world.merge(&rules);
         let values: Vec<&Json> = world.sides.iter().map(|(side, _)| side).chain([&world.base, &merged.value]).collect();
         let apart = apart(&rules, &values);
-        let (before, result) = (flat(&world.base, &apart), flat(&merged.value, &apart));
+        let before = flat(&world.base, &apart);
+        let result = flat(&merged.value, &apart);
         for (side, (value, _)) in world.sides.iter().enumerate() {
             let after = flat(value, &apart);
             for (path, now) in changes(&before, &after) {

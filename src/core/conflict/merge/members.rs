@@ -163,7 +163,9 @@ mod tests {
 
     #[test]
     fn objects_line_up_by_key() {
-        let (base, a, b) = (json!({"a": 1, "c": 2}), json!({"b": 3, "c": 4}), json!({"d": 5}));
+        let base = json!({"a": 1, "c": 2});
+        let a = json!({"b": 3, "c": 4});
+        let b = json!({"d": 5});
         let mut base = Entries::of(Some(&base));
         let mut sides = [Entries::of(Some(&a)), Entries::of(Some(&b))];
         let mut rows = Vec::new();

@@ -11,7 +11,8 @@
 //! use serde_json::json;
 //!
 //! let base = json!({"replicas": 2, "image": "web:1"});
-//! let (scaled, upgraded) = (json!({"replicas": 5, "image": "web:1"}), json!({"replicas": 2, "image": "web:2"}));
+//! let scaled = json!({"replicas": 5, "image": "web:1"});
+//! let upgraded = json!({"replicas": 2, "image": "web:2"});
 //! let sides = [Side { value: &scaled, rank: 1 }, Side { value: &upgraded, rank: 2 }];
 //! let merged = merge(Some(&base), &sides, &Rules::default(), &|_| Ok(())).unwrap();
 //! assert_eq!(merged.value, json!({"replicas": 5, "image": "web:2"}));

@@ -177,8 +177,10 @@ mod tests {
         let keys = ["name".to_owned()];
         let element = &value["a.b"]["ports"][0];
         let root = Trail::root();
-        let (list, tags) = (root.key("a.b"), root.key("a.b"));
-        let (list, tags) = (list.key("ports"), tags.key("tags"));
+        let list = root.key("a.b");
+        let tags = root.key("a.b");
+        let list = list.key("ports");
+        let tags = tags.key("tags");
         let element = list.element(&keys, element);
         let port = element.key("port");
         assert_eq!(port.names().to_vec(), ["a.b", "ports", "http", "port"]);
@@ -194,7 +196,8 @@ mod tests {
     #[test]
     fn a_path_covers_itself_and_its_descendants() {
         let root = Trail::root();
-        let (a, b) = (root.key("a"), root.key("b"));
+        let a = root.key("a");
+        let b = root.key("b");
         let below = a.key("b");
         assert!(a.to_path().covers(&below.to_path()) && a.to_path().covers(&a.to_path()));
         assert!(!below.to_path().covers(&a.to_path()) && !b.to_path().covers(&below.to_path()));

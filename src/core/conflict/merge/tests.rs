@@ -155,7 +155,8 @@ fn a_strategy_that_does_not_apply_falls_back_to_the_newest_value() {
 #[test]
 fn the_removal_rule_decides_between_an_edit_and_a_removal() {
     let base = || json!({"a": {"x": 1, "y": 1}, "b": 1});
-    let (removed, edited) = (json!({"b": 1}), json!({"a": {"x": 2, "y": 1}, "b": 1}));
+    let removed = json!({"b": 1});
+    let edited = json!({"a": {"x": 2, "y": 1}, "b": 1});
     for (removal, newest, stands) in [
         ("loses", &removed, &edited),
         ("loses", &edited, &edited),
@@ -311,7 +312,9 @@ fn the_error_names_both_causes_if_the_newest_side_is_refused_too() {
 
 #[test]
 fn the_larger_value_wins_if_ranks_are_equal() {
-    let (small, large, base) = (json!({"a": 2}), json!({"a": 3}), json!({"a": 1}));
+    let small = json!({"a": 2});
+    let large = json!({"a": 3});
+    let base = json!({"a": 1});
     for sides in [[&small, &large], [&large, &small]] {
         let sides = sides.map(|value| Side { value, rank: 7 });
         assert_eq!(merge(Some(&base), &sides, &Rules::default(), &|_| Ok(())).unwrap().value, large);
@@ -344,7 +347,9 @@ fn the_deepest_values_merge() {
 
 #[test]
 fn verification_refuses_a_forged_report() {
-    let (base, side, rules) = (json!({"a": 1, "b": {"c": 1}}), json!({"a": 2, "b": {"c": 2}}), Rules::default());
+    let base = json!({"a": 1, "b": {"c": 1}});
+    let side = json!({"a": 2, "b": {"c": 2}});
+    let rules = Rules::default();
     let proof = |result: &Json, account: &Account<'_>| {
         verify(&Case { rules: &rules, base: Some(&base), sides: &[&side], result, account })
     };
@@ -352,7 +357,8 @@ fn verification_refuses_a_forged_report() {
     assert_eq!(proof(&side, &nothing), Ok(()));
     let lost = |path: Path| Err(MergeError::Unaccounted { path, side: 0 });
     let root = Trail::root();
-    let (a, b) = (root.key("a"), root.key("b"));
+    let a = root.key("a");
+    let b = root.key("b");
     let half = json!({"a": 2, "b": {"c": 1}});
     assert_eq!(proof(&half, &nothing), lost(b.key("c").to_path()));
     let entry = |at: &Trail<'_>, side: usize| {

@@ -49,9 +49,11 @@ fn missing_members<'a>(
     tell: Tell<'_, 'a>,
 ) -> Result<(), MergeError> {
     let result = result.and_then(Json::as_object);
-    let (mut before, mut after) = (Entries::of(base), [Entries::of(side)]);
+    let mut before = Entries::of(base);
+    let mut after = [Entries::of(side)];
     while let Some(key) = next_key(&before, &after) {
-        let (before, after) = (before.take(&key), after.iter_mut().find_map(|entries| entries.take(&key)));
+        let before = before.take(&key);
+        let after = after.iter_mut().find_map(|entries| entries.take(&key));
         let is_scalar = |value: Option<&Json>| value.is_some_and(|value| !value.is_object() && !value.is_array());
         if is_scalar(before) && before == after {
             continue;

@@ -92,7 +92,8 @@ fn the_base_is_forgotten_exactly_at_the_limits() {
 fn one_side_may_replace_siblings_but_not_both() {
     let (mut history, hundred) = stock();
     let first = [history.write(A, &[hundred], 99), history.write(B, &[hundred], 98)];
-    let (merged, crossed) = (history.write(A, &first, 96), history.write(C, &first, 95));
+    let merged = history.write(A, &first, 96);
+    let crossed = history.write(C, &first, 95);
     history.check(&[merged, crossed], Err(NoBase::Ambiguous));
     let unaware = history.write(B, &first[1..], 90);
     history.check(&[merged, unaware], Ok(98));
@@ -112,7 +113,8 @@ fn three_siblings_need_one_base_for_all_pairs() {
 #[test]
 fn a_write_after_a_removal_does_not_descend_from_the_removed_value() {
     let (mut history, hundred) = stock();
-    let (removed, survivor) = (history.write(A, &[hundred], 90), history.write(B, &[hundred], 99));
+    let removed = history.write(A, &[hundred], 90);
+    let survivor = history.write(B, &[hundred], 99);
     let offline = history.write(C, &[removed], 85);
     let after_removal = history.write(A, &[survivor], 98);
     history.check(&[offline, after_removal], Ok(100));
@@ -123,7 +125,8 @@ fn a_write_after_a_removal_does_not_descend_from_the_removed_value() {
 #[test]
 fn a_value_without_ancestry_can_be_a_base_but_hides_earlier_ones() {
     let (mut history, hundred) = stock();
-    let (hidden, other) = (history.write(A, &[hundred], 90), history.write(B, &[hundred], 99));
+    let hidden = history.write(A, &[hundred], 90);
+    let other = history.write(B, &[hundred], 99);
     let plain = history.push(A, Value::Int(80).encode());
     let siblings = [history.write(A, &[plain], 79), history.write(C, &[plain], 78)];
     history.check(&siblings, Ok(80));
@@ -134,7 +137,8 @@ fn a_value_without_ancestry_can_be_a_base_but_hides_earlier_ones() {
 #[test]
 fn a_large_value_is_written_although_its_base_does_not_fit() {
     for (len, reason) in [(VALUE_BYTES_MAX / 2, NoBase::Forgotten), (VALUE_BYTES_MAX - 1, NoBase::NotRecorded)] {
-        let (mut history, large) = (History::default(), Value::Str("x".repeat(len)));
+        let mut history = History::default();
+        let large = Value::Str("x".repeat(len));
         let created = history.write_value(A, &[], &large);
         let siblings = [B, C].map(|author| history.write_value(author, &[created], &large));
         history.check(&siblings, Err(reason));
@@ -143,7 +147,8 @@ fn a_large_value_is_written_although_its_base_does_not_fit() {
 
 #[test]
 fn tips_are_bounded_and_keep_the_recent_chains() {
-    let (mut tips, end) = (Tips::default(), 2 * TIPS_KEPT as u64);
+    let mut tips = Tips::default();
+    let end = 2 * TIPS_KEPT as u64;
     (0..=end).for_each(|chain| tips.note(&Ancestry::unrecorded(chain, &[0]).encode()));
     let has = |chain| tips.has(&Version { chain, depth: 1, value: &[] });
     assert_eq!([0, end / 2, end].map(has), [false, true, true]);

@@ -46,7 +46,8 @@ fn is_of_older_value(id: u64) -> bool {
 
 /// The ids that a new edit depends on.
 pub(super) fn known(seen: &[TypedCell<'_>], kind: FieldKind) -> BTreeSet<u64> {
-    let (generations, ties) = (state_of(seen, kind, GENERATIONS), state_of(seen, kind, TIES));
+    let generations = state_of(seen, kind, GENERATIONS);
+    let ties = state_of(seen, kind, TIES);
     generations
         .live
         .iter()
@@ -95,10 +96,12 @@ pub(super) fn tie(
     writes_generation: bool,
     changes: &mut Vec<CellChange>,
 ) {
-    let (me, cells) = (plan.writer.id(), Cells::of(seen, kind));
+    let me = plan.writer.id();
+    let cells = Cells::of(seen, kind);
     let is_replaced = |entry: &Live<'_>| changes.iter().any(|(_, change)| change.supersedes.contains(&entry.dot));
     let left = || cells.snapshots.live.iter().chain(&cells.changes.live).filter(|entry| !is_replaced(entry));
-    let (generations, ties) = (state_of(seen, kind, GENERATIONS), state_of(seen, kind, TIES));
+    let generations = state_of(seen, kind, GENERATIONS);
+    let ties = state_of(seen, kind, TIES);
     let is_over = |tie: &&Live<'_>| tie.replica == me || left().all(|entry| entry.replica != tie.replica);
     let mut supersedes: Vec<_> = ties.live.iter().filter(is_over).map(|tie| tie.dot).collect();
     if writes_generation {

@@ -90,7 +90,9 @@ fn insert(at: usize, insert: &str) -> TextEdit<'_> {
 #[ignore = "slow"]
 fn edits_of_a_large_text_write_few_bytes_and_leave_few_entries() {
     let mut field = Field::default().edited(1, TextEdit::Set(&long(1, 50_000)));
-    let (mut text, mut written, mut most) = (field.text(), 0, 0);
+    let mut text = field.text();
+    let mut written = 0;
+    let mut most = 0;
     for n in 0..200 {
         let next = field.edited(1, insert(n * 10, "é"));
         text.insert(text.char_indices().nth(n * 10).unwrap().0, 'é');
@@ -116,7 +118,8 @@ fn concurrent_snapshots_and_changes_merge() {
     let [a, b, c] = &sides;
     let all = a.joined(b).joined(c);
     assert_eq!(all.text(), c.joined(&a.joined(b)).text());
-    let (many_a, many_b) = ("a".repeat(CHANGES_MAX + 5), "b".repeat(CHANGES_MAX + 5));
+    let many_a = "a".repeat(CHANGES_MAX + 5);
+    let many_b = "b".repeat(CHANGES_MAX + 5);
     let text = first.text();
     assert_eq!(all.text(), format!("{many_a}{}{many_b}{}c", &text[..10_000], &text[10_000..]));
 }

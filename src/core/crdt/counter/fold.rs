@@ -150,7 +150,8 @@ pub(crate) fn plan(
         return Vec::new();
     }
     let keys = [map::register_cell(field, FieldKind::Contested, key), removal_key(field, key)];
-    let (register, record) = (cell_at(document, &keys[0]), cell_at(document, &keys[1]));
+    let register = cell_at(document, &keys[0]);
+    let record = cell_at(document, &keys[1]);
     let assigned = register.entries().filter_map(|entry| Assignment::decode(entry.value?));
     let mut count = Count {
         assignments: assigned.chain([Assignment::default()]).collect(),
@@ -187,7 +188,8 @@ struct Count {
 impl Count {
     /// Plans the op for the cell of one kind. Also removes folds that are cancelled or needless.
     fn fold(&mut self, cell: &TypedCell<'_>, until: Final<'_>) -> Option<PlannedOp> {
-        let (earlier, live) = (Fold::of_cell(cell), &cell.state.live);
+        let earlier = Fold::of_cell(cell);
+        let live = &cell.state.live;
         let folded = earlier.as_ref().map_or(0, |fold| fold.last).max(last_removed(cell.kind, &self.removed));
         let parts = live.iter().map(|entry| (entry, Share::of(cell.kind, entry)));
         let parts = parts.filter_map(|(entry, share)| Some((share.writer, (until.mark_of(&share)?, entry, share))));

@@ -4,7 +4,8 @@ use crate::crdt::live::entry;
 fn check(kind: FieldKind, overflow: Overflow, others: i128, by: i128) -> Result<Option<i128>, CountError> {
     let counter = Counter { kind, overflow };
     let value = share(others).encode();
-    let (me, theirs) = (entry(1, 1, 1, b"").replica, entry(2, 1, 1, &value));
+    let me = entry(1, 1, 1, b"").replica;
+    let theirs = entry(2, 1, 1, &value);
     let state = State { live: [theirs].into_iter().collect(), ..State::default() };
     Ok(match counter.step(&state, Origin::new(me, 1), 0, by)? {
         Step::Nothing => None,

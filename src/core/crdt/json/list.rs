@@ -59,7 +59,9 @@ pub fn elements(document: &AutoCommit, list: &ObjId) -> Vec<Element> {
     if !has_moves(document, list) {
         return indexes.map(Element::unmoved).collect();
     }
-    let (mut elements, mut by_id, mut pointers) = (Vec::new(), BTreeMap::new(), Vec::new());
+    let mut elements = Vec::new();
+    let mut by_id = BTreeMap::new();
+    let mut pointers = Vec::new();
     for index in indexes {
         let values = document.get_all(list, index).unwrap_or_default();
         if let Some(ScalarValue::Bytes(id)) = values.last().and_then(|(value, _)| value.as_scalar()) {

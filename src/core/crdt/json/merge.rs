@@ -54,7 +54,8 @@ pub fn finish(merged: &mut AutoCommit, snapshots: &[&[u8]]) -> Result<Vec<Versio
         commit(merged);
         result = root(merged).unwrap_or(result);
     }
-    let (shown, mut versions) = (by_id(&result), Vec::new());
+    let shown = by_id(&result);
+    let mut versions = Vec::new();
     for ((root, heads, _, mark), side) in loaded.iter().zip(&sides) {
         let replaced = replacements(&merged.get_changes(heads));
         let mut search = Search { sides: &sides, side, shown: &shown, replaced, lost: Vec::new() };
@@ -82,7 +83,8 @@ fn doubles(list: &Part, sides: &[Side<'_>]) -> Vec<usize> {
 /// The duplicates in a list: among elements with the same identity, all but the one with the highest id. So nodes that
 /// have different versions never remove all of these elements.
 fn repeats(list: &Part) -> impl Iterator<Item = (Identity<'_>, usize)> {
-    let (mut elements, mut seen) = (Vec::from_iter(&list.children), FxHashSet::default());
+    let mut elements = Vec::from_iter(&list.children);
+    let mut seen = FxHashSet::default();
     elements.sort_by(|a, b| b.id.cmp(&a.id));
     elements.into_iter().filter_map(move |element| match (element.identity()?, &element.prop) {
         (identity, Prop::Seq(index)) if !seen.insert(identity) => Some((identity, *index)),
@@ -142,7 +144,8 @@ impl<'a> Search<'a> {
 
     /// True if the side has removed the key or the element to which another side gave the value `kept`.
     fn has_removed(&self, kept: &Part) -> bool {
-        let (mut open, mut seen) = (Vec::from_iter(kept.hidden.iter().chain([&kept.id])), FxHashSet::default());
+        let mut open = Vec::from_iter(kept.hidden.iter().chain([&kept.id]));
+        let mut seen = FxHashSet::default();
         let mut knew_it = false;
         while let Some(id) = open.pop() {
             if self.side.shown.contains_key(id) {
@@ -161,7 +164,8 @@ impl<'a> Search<'a> {
             _ => "another write gave it a different value",
         };
         let path = if path.is_empty() { "." } else { path }.to_owned();
-        let (kept, lost) = (kept.map(Part::to_json), lost.map(Part::to_json));
+        let kept = kept.map(Part::to_json);
+        let lost = lost.map(Part::to_json);
         self.lost.push(Lost { path, kept, lost, dots: Vec::new(), why: why.to_owned() });
     }
 }

@@ -92,7 +92,8 @@ fn exactly_the_lost_changes_are_listed() {
 
 #[test]
 fn an_element_with_a_name_exists_once_unless_a_writer_repeats_it() {
-    let (a, b) = (json!({"name": "a"}), json!({"name": "b"}));
+    let a = json!({"name": "a"});
+    let b = json!({"name": "b"});
     assert_eq!(merged(json!([1]), json!([1, a]), json!([b, 1, a])), (json!([b, 1, a]), vec![]));
     assert_eq!(merged(json!([1]), json!([1, a, a]), json!([b, 1])), (json!([b, 1, a, a]), vec![]));
 }
@@ -105,7 +106,8 @@ fn an_element_that_both_sides_replace_has_one_of_the_values() {
 
 #[test]
 fn a_move_changes_only_the_order() {
-    let ([a, b, c], done) = ([1, 2, 3].map(|id| json!({"id": id})), json!({"id": 3, "done": true}));
+    let [a, b, c] = [1, 2, 3].map(|id| json!({"id": id}));
+    let done = json!({"id": 3, "done": true});
     let beside_move = |other| merged(json!([a, b, c]), json!([c, a, b]), other);
     assert_eq!(beside_move(json!([a, b])), (json!([a, b]), vec![]));
     assert_eq!(beside_move(json!([a, b, done])), (json!([done, a, b]), vec![]));
@@ -163,7 +165,8 @@ proptest! {
         for (mut list, from, to, then) in rounds {
             field = edited(&field, 1, &json!(list));
             prop_assert_eq!(read(&field.cells()), Some(json!(list)));
-            let (from, to) = (from % list.len(), to % list.len());
+            let from = from % list.len();
+            let to = to % list.len();
             let moved = list.remove(from);
             list.insert(to, moved.clone());
             let value = [None, Some(moved.clone()), Some(json!(9)), Some(json!(9))][then].clone();

@@ -12,7 +12,8 @@ const REPLICAS: usize = 9;
 /// Folds the shares of the first `last` forgotten replicas.
 fn fold(world: &mut ReplicatedDocument, at: usize, last: usize, settled: &Clock) -> usize {
     let marks = (PERMANENT..REPLICAS).map(|n| replica_id(n).node.key()).zip(1..).collect();
-    let (replica, until) = (&world.replicas[at], Final { marks: &marks, last: last as u64, settled });
+    let replica = &world.replicas[at];
+    let until = Final { marks: &marks, last: last as u64, settled };
     let ops = plan_folds(&replica.document, &world.schema, &replica.replica_table, until);
     world.apply(at, ops.concat())
 }
@@ -97,7 +98,8 @@ fn a_later_share_that_arrives_after_its_fold_is_dropped() {
 #[test]
 fn a_counter_with_any_number_of_shares_can_be_reset_and_removed() {
     let mut world = ReplicatedDocument::new(1).holding(json!({}));
-    let (Replica { replica_table, document, .. }, mut packed) = (&mut world.replicas[0], Vec::new());
+    let Replica { replica_table, document, .. } = &mut world.replicas[0];
+    let mut packed = Vec::new();
     for n in 0..30_000_u128 {
         let slot = replica_table.intern(ReplicaId { node: NodeId([9; 32]), incarnation: Incarnation(n.to_le_bytes()) });
         let value = Value::Count { up: 1, down: 0 }.encode();

@@ -143,7 +143,8 @@ impl ReplicatedDocument {
             replica.seq += 1;
             let global = |dot: &Dot| (index(replica.replica_table.id(dot.slot())), dot.seq());
             let supersedes = op.supersedes.iter().map(global).collect();
-            let (dot, at_time) = ((at, replica.seq), HybridTime::from_ms(self.now_ms));
+            let dot = (at, replica.seq);
+            let at_time = HybridTime::from_ms(self.now_ms);
             self.log.push(Op { dot, at: at_time, key: op.key, value: op.value, supersedes });
             self.deliver(at, self.log.len() - 1);
         }

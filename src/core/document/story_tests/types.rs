@@ -60,7 +60,8 @@ fn no_declaration_changes_a_value_that_continues_from_an_older_one() {
     let before = json!({"n": 8, "l": ["b"], "m": {"k": 8}, "down": -4});
     for kind in FieldKind::DECLARABLE {
         let inner = if kind.fits_map() { kind } else { FieldKind::Lww };
-        let (own, map) = (json!({"type": kind.name()}), json!({"type": "map", "inner": inner.name()}));
+        let own = json!({"type": kind.name()});
+        let map = json!({"type": "map", "inner": inner.name()});
         let schema = json!({"fields": {"n": own, "l": own, "m": map, "down": own}});
         world.schema = Schema::from_json(&schema.to_string()).unwrap();
         assert_eq!(world.fields(0), before, "{kind}");

@@ -48,7 +48,8 @@ impl Audit {
             _ => text(&decision, "by"),
         };
         let writer = writer_of(name, cx).map(|node| node.to_string());
-        let (document, field) = (text(&decision, "document"), text(&decision, "field"));
+        let document = text(&decision, "document");
+        let field = text(&decision, "field");
         let before = mark_before(&[name, document.as_deref().unwrap_or_default()], cx);
         let outcome = match kind {
             Kind::Resolved => "decided",
@@ -64,7 +65,8 @@ impl Audit {
             BEFORE: before.map(|mark| mark.to_value()),
         });
         let mut entry = self.entry(kind, cx.now).conflict(id);
-        (entry.document, entry.field) = (document, field);
+        entry.document = document;
+        entry.field = field;
         entry.actor = by.or(writer).unwrap_or(entry.actor);
         self.record(entry.detail(present(detail)), cx);
     }
@@ -75,7 +77,8 @@ impl Audit {
         let writer = writer_of(name, cx).map(|node| node.to_string());
         self.counts.resolved(to.name(), ESCALATED);
         let mut entry = self.entry(Kind::Escalated, cx.now).conflict(id);
-        (entry.document, entry.field) = (text(note, "document"), text(note, "field"));
+        entry.document = text(note, "document");
+        entry.field = text(note, "field");
         entry.actor = text(note, "by").or_else(|| writer.clone()).unwrap_or(entry.actor);
         let detail = json!({
             "to": to.name(), "policy": note.get("policy"), "noted_ms": note.get("at_ms"), "written_at": writer,

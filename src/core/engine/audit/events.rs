@@ -101,7 +101,8 @@ impl Audit {
     pub(super) fn record_turned(&mut self, before: &Conflict, conflict: &Conflict, cx: &mut Context<'_>) {
         match (before.status.waits(), conflict.status.waits()) {
             (_, false) if before.has_changed(conflict) => {
-                let (strategy, mono_ms) = (conflict.resolver.unwrap_or("none"), cx.now.mono_ms());
+                let strategy = conflict.resolver.unwrap_or("none");
+                let mono_ms = cx.now.mono_ms();
                 self.counts.resolved(strategy, "settled");
                 self.counts.applied(conflict);
                 if before.status.waits() {
@@ -219,7 +220,8 @@ impl Audit {
         let called = after.or(before).map(|member| member.name.clone());
         let mut entry = self.entry(Kind::MemberChanged, cx.now).document(name);
         entry.actor = by.map_or(entry.actor, |node| node.to_string());
-        let (entry, own) = (entry.detail(present(json!({ "change": change, "name": called }))), self.chain.node());
+        let entry = entry.detail(present(json!({ "change": change, "name": called })));
+        let own = self.chain.node();
         if is_voter || *node == own || by == Some(own) {
             self.record(entry, cx)
         } else {

@@ -68,7 +68,8 @@ impl ImportedChains {
         check: Check<'_>,
         rows: &mut Rows,
     ) -> Result<Imported, ChainImportError> {
-        let (mut kept, mut archive) = (Vec::new(), self.archive.clone());
+        let mut kept = Vec::new();
+        let mut archive = self.archive.clone();
         let imported = archive.import(text.lines(), known, check, &mut |row| kept.push(row))?;
         let (first, end) = range_of(&imported.node);
         let before: Vec<Vec<u8>> = self.rows.range(first..end).map(|(key, _)| key.clone()).collect();
@@ -85,7 +86,8 @@ impl ImportedChains {
             self.rows.insert(row.key.clone(), row.bytes.clone());
             rows.put(row.key, row.bytes);
         }
-        (self.archive, self.bytes) = (archive, bytes);
+        self.archive = archive;
+        self.bytes = bytes;
         Ok(imported)
     }
 }

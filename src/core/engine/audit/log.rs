@@ -95,9 +95,10 @@ impl Audit {
         let node = keys.node();
         let check: Check<'_> = &|node, message, signature| keys.verify(node, message, signature);
         let (first, end) = own_range();
-        let (mut records, mut imported) = (BTreeMap::new(), BTreeMap::new());
-        let (mut signed_heads, mut recorded_conflicts) =
-            (SignedHeads::new(limits.signed_heads), RecordedConflicts::default());
+        let mut records = BTreeMap::new();
+        let mut imported = BTreeMap::new();
+        let mut signed_heads = SignedHeads::new(limits.signed_heads);
+        let mut recorded_conflicts = RecordedConflicts::default();
         for (key, row) in held {
             if key >= first && key < end {
                 records.insert(key, row);
@@ -239,7 +240,8 @@ impl Audit {
     /// Like [`Audit::record`], but makes no signed head due. The next signed head covers the record.
     pub(super) fn record_quietly(&mut self, entry: Entry, cx: &mut Context<'_>) {
         self.record_incidents(cx);
-        let (awaits_signed_head, reports_damage) = (self.awaits_signed_head, self.left_out > 0);
+        let awaits_signed_head = self.awaits_signed_head;
+        let reports_damage = self.left_out > 0;
         self.record(entry, cx);
         if !reports_damage {
             self.awaits_signed_head = awaits_signed_head;
@@ -297,7 +299,8 @@ impl Audit {
     pub(super) fn mark_head(&mut self, cx: &mut Context<'_>) -> Option<SignedHead> {
         let signed_head = self.chain.sign_head(cx.now.wall_ms, &|message| self.keys.sign(message))?;
         self.signed_heads.hold(&signed_head, true, &mut self.rows);
-        (self.signed, self.marked) = (signed_head.index, Some(signed_head));
+        self.signed = signed_head.index;
+        self.marked = Some(signed_head);
         self.awaits_signed_head.take_if(|index| *index <= signed_head.index);
         cx.out.commit.touch();
         Some(signed_head)

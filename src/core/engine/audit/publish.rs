@@ -57,7 +57,8 @@ impl Audit {
 
     /// Drops the signed heads of other nodes that the cluster has forgotten. Their audits have ended with their hosts.
     pub(in crate::engine) fn drop_forgotten(&mut self, cx: &mut Context<'_>) {
-        let (own, members) = (self.chain.node(), cx.membership.members());
+        let own = self.chain.node();
+        let members = cx.membership.members();
         self.signed_heads.drop_of(|node| *node != own && members.is_forgotten(node), &mut self.rows);
         cx.out.commit.touch();
     }

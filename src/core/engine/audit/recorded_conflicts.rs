@@ -100,7 +100,8 @@ impl RecordedConflicts {
 /// Copies only the data that is needed to record the end of the conflict.
 fn remembered(conflict: &Conflict) -> Conflict {
     let field = conflict.field.clone();
-    let (rule, status) = (conflict.rule.clone(), Status::Open);
+    let rule = conflict.rule.clone();
+    let status = Status::Open;
     Conflict { field, rule, status, ..Conflict::past(&conflict.id, &conflict.document, "") }
 }
 
@@ -118,7 +119,8 @@ fn decode(id: &str, row: &[u8]) -> Result<(String, Conflict), DecodeError> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Utf8);
     let mut reader = Reader::new(row);
     reader.version(VERSION)?;
-    let (collection, document) = (text(reader.slice()?)?, text(reader.slice()?)?);
+    let collection = text(reader.slice()?)?;
+    let document = text(reader.slice()?)?;
     let field = reader.optional_slice()?.map(text).transpose()?;
     let rule = reader.optional_slice()?.map(text).transpose()?;
     reader.finish()?;
@@ -264,7 +266,8 @@ mod tests {
 
     #[test]
     fn recorded_conflicts_are_loaded_from_their_rows() {
-        let (mut recorded_conflicts, mut rows) = (RecordedConflicts::default(), Rows::default());
+        let mut recorded_conflicts = RecordedConflicts::default();
+        let mut rows = Rows::default();
         (0..9).for_each(|n| recorded_conflicts.begin("vms", &conflict(n), &mut rows));
         recorded_conflicts.begin("hosts", &Conflict { field: None, ..conflict(9) }, &mut rows);
         recorded_conflicts.end("vms", &conflict(4).id, &mut rows);
@@ -278,7 +281,8 @@ mod tests {
 
     #[test]
     fn the_number_of_remembered_conflicts_is_bounded() {
-        let (mut recorded_conflicts, mut rows) = (RecordedConflicts::default(), Rows::default());
+        let mut recorded_conflicts = RecordedConflicts::default();
+        let mut rows = Rows::default();
         (0..RECORDED_CONFLICTS_MAX + 9).for_each(|n| recorded_conflicts.begin("vms", &conflict(n), &mut rows));
         assert_eq!((recorded_conflicts.len, rows.take().len()), (RECORDED_CONFLICTS_MAX, RECORDED_CONFLICTS_MAX));
         (0..WAITING_MAX).for_each(|n| rows.remove(n.to_be_bytes().to_vec()));

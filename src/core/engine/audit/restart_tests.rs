@@ -113,7 +113,8 @@ fn a_rebuilt_store_records_its_loss_and_does_not_end_open_conflicts() {
     world.settle();
     let mut disk = world.disk(1);
     disk.retain(|(tree, key), _| *tree == Tree::Audit && *key != key_of(1));
-    let (cluster, audit) = (world.replica(0).cluster(), load(&disk).unwrap().audit);
+    let cluster = world.replica(0).cluster();
+    let audit = load(&disk).unwrap().audit;
     let trees = vec![ReadBack { tree: "audit", rows: 5, bad: 1, whole: false }];
     let loss = Some(Loss { reason: "a page is zeros".into(), set_aside: "store.damaged-1".into(), trees });
     world.damaged = Some(Loaded { cluster, audit, loss, ..Loaded::default() });
@@ -150,7 +151,8 @@ fn a_signed_head_at_another_node_reveals_deleted_records() {
 #[test]
 fn an_imported_chain_may_end_before_the_newest_signed_head_but_a_local_chain_may_not() {
     let mut world = TestCluster::new(2);
-    let (own, now) = (world.id(0), world.now);
+    let own = world.id(0);
+    let now = world.now;
     world.put(0, "policies/p", json!({ "definition": { "rules": [] } }));
     (0..9).for_each(|_| world.settle());
     let older = world.replica(0).audit().export(&own).unwrap().unwrap().join("\n");
@@ -163,7 +165,8 @@ fn an_imported_chain_may_end_before_the_newest_signed_head_but_a_local_chain_may
     let verified = world.replica(1).audit().verify(&own).unwrap();
     assert!(verified.whole && verified.now.later == imported.report.later, "{verified:?}");
     // Cut off the newest records of the node's own log.
-    let (mut disk, last) = (world.disk(0), imported.report.last.unwrap());
+    let mut disk = world.disk(0);
+    let last = imported.report.last.unwrap();
     disk.retain(|(tree, key), _| *tree != Tree::Audit || key[0] != 0 || *key <= key_of(last).to_vec());
     world.restart(0, Some(disk));
     let verified = world.replica(0).audit().verify(&own).unwrap();

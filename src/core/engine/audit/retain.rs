@@ -68,7 +68,8 @@ impl Audit {
     }
 
     fn cut(&mut self, retention: Retention, cx: &mut Context<'_>) {
-        let (keys, own) = (self.keys.clone(), self.chain.node());
+        let keys = self.keys.clone();
+        let own = self.chain.node();
         let Some(head) = self.chain.head() else { return };
         let first = self.chain.span().0;
         // After a disk was restored from a backup, there may be signed heads of a chain that no longer exists.

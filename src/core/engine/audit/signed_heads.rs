@@ -103,7 +103,8 @@ mod tests {
 
     #[test]
     fn old_signed_heads_are_thinned_and_the_newest_all_kept() {
-        let (mut signed_heads, mut rows) = (SignedHeads::new(64), Rows::default());
+        let mut signed_heads = SignedHeads::new(64);
+        let mut rows = Rows::default();
         (0..1_000).for_each(|n| signed_heads.hold(&signed_head(n), false, &mut rows));
         let held: Vec<u64> = signed_heads.of(&NodeId([7; 32])).map(|signed_head| signed_head.index).collect();
         assert!(held.len() <= 64 && held.ends_with(&[997, 998, 999]), "{held:?}");

@@ -189,7 +189,8 @@ fn a_small_audit_stays_small_and_still_verifies() {
         assert!(world.replica(0).audit().records().len() <= 33);
         assert!(world.replica(1).audit().signed_heads().of(&world.id(0)).count() <= 4);
     }
-    let (own, other) = (world.replica(0).audit(), world.replica(1).audit());
+    let own = world.replica(0).audit();
+    let other = world.replica(1).audit();
     let signed_heads: Vec<_> = other.signed_heads().of(&world.id(0)).copied().collect();
     assert!(own.chain().span().0 > 48 && signed_heads.iter().any(|it| it.index >= own.chain().span().0));
     assert!(own.verify(&world.id(0)).unwrap().whole);

@@ -64,7 +64,8 @@ impl Audit {
             let view = cx.documents.view(&format!("workers/{worker}"))?;
             view.fields.get("automatic")?["host"].as_str().map(str::to_owned)
         };
-        let (from, to) = (&*moved.from, &*moved.to);
+        let from = &*moved.from;
+        let to = &*moved.to;
         let hosts = [from, to].into_iter().flat_map(|worker| host_of(worker).into_iter().chain([worker.to_owned()]));
         let cells = cx.documents.state.document(vm).into_iter().flat_map(|document| document.cells_of("host"));
         let moved_ms = cells.flat_map(|cell| cell.valued()).map(|entry| entry.at.ms()).max();
@@ -96,7 +97,8 @@ impl Budget {
             self.repeats.insert(event, repeated_until_ms);
             return true;
         }
-        let (kind, due_ms) = (*kind, self.next_report_ms.max(now_ms + REPORT_MS));
+        let kind = *kind;
+        let due_ms = self.next_report_ms.max(now_ms + REPORT_MS);
         let left_out = self.left_out.get_or_insert(LeftOut { kind, due_ms, counts: [].into(), hosts: [].into() });
         *left_out.counts.entry(kind.name()).or_default() += 1;
         let hosts = detail[HOSTS].as_array().into_iter().flatten().filter_map(Json::as_str);
@@ -125,7 +127,9 @@ mod tests {
     #[test]
     fn a_year_of_alerts_is_counted_and_leaves_most_of_the_audit_to_other_records() {
         const EVERY_MS: u64 = 600_000;
-        let (mut budget, mut single, mut reports) = (Budget::default(), 0, Vec::new());
+        let mut budget = Budget::default();
+        let mut single = 0;
+        let mut reports = Vec::new();
         let events = 365 * 24 * HOUR_MS / EVERY_MS;
         for n in 0..events {
             single += u64::from(budget.admits(&alert(n), n * EVERY_MS));

@@ -59,9 +59,12 @@ mod tests {
 
     #[test]
     fn a_year_with_500_replacements_a_day_is_counted_and_leaves_room_in_the_audit() {
-        let (mut turnover, mut single, mut shared) = (Turnover::default(), 0, Vec::new());
+        let mut turnover = Turnover::default();
+        let mut single = 0;
+        let mut shared = Vec::new();
         for n in 0..365_000 {
-            let (change, mono_ms) = (["joined", "expired"][n as usize % 2], n * 86_400);
+            let change = ["joined", "expired"][n as usize % 2];
+            let mono_ms = n * 86_400;
             single += u64::from(!turnover.groups(change, "ip-10-120-33-147", mono_ms));
             shared.extend(turnover.close(mono_ms));
         }

@@ -82,7 +82,8 @@ impl<'a> Chain<&'a [u8]> {
 impl<R: BufRead> Chain<R> {
     /// Begins with a full checkpoint.
     pub fn open(full: R) -> Result<Self> {
-        let (mut cursor, mut rows) = (Cursor::open(full)?, Rows::default());
+        let mut cursor = Cursor::open(full)?;
+        let mut rows = Rows::default();
         check_parent(&cursor.header, None)?;
         cursor.read_rows(&mut rows)?;
         Ok(Self { header: cursor.header.clone(), rows, cursors: vec![cursor], changes: BTreeMap::new() })
@@ -135,7 +136,8 @@ impl<R: BufRead> Chain<R> {
 
     /// Passes the whole chain to `write` as one full checkpoint, in small pieces.
     pub fn fold(self, header: &Header, mut write: impl FnMut(Vec<u8>)) -> Result<()> {
-        let (mut file, mut blocks) = (FileWriter::new(header), BlockWriter::default());
+        let mut file = FileWriter::new(header);
+        let mut blocks = BlockWriter::default();
         self.rows.meta.iter().for_each(|(key, value)| blocks.push(Record::Meta { key, value }));
         for (name, value) in &self.rows.registers {
             blocks.push(Record::Register { name, value: Some(&encode_serde(value)) });
@@ -155,8 +157,11 @@ impl<R: BufRead> Chain<R> {
     }
 
     fn read(mut self, mut visit: impl FnMut(&str, &Document)) -> Result<Header> {
-        let (mut loader, mut changed) = (self.loader()?, 0);
-        let (mut values, mut records, mut entries) = (0u128, 0u128, 0);
+        let mut loader = self.loader()?;
+        let mut changed = 0;
+        let mut values = 0u128;
+        let mut records = 0u128;
+        let mut entries = 0;
         while let Some((name, document)) = self.next_document(loader.state())? {
             let name_hash = document_hash(&name);
             for cell in document.cells() {

@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn a_list_that_overflowed_gives_no_partial_answer() {
-        let (mut names, name) = (Names::default(), Arc::from("a/1"));
+        let mut names = Names::default();
+        let name = Arc::from("a/1");
         names.push(1, &name, 3);
         (0..3).for_each(|_| names.push(2, &name, 3));
         assert_eq!([0, 1, 2].map(|cut| names.after(cut).map(Iterator::count)), [None, Some(3), Some(0)]);

@@ -36,7 +36,8 @@ impl Baseline {
     pub(in crate::engine) fn advance(&mut self, log: &mut ChangeLog, state: &mut State, schemas: &Schemas) -> bool {
         let position = Some(log.cut(state));
         // The document may show no trace of a removal, because its tombstone is collected already.
-        let (documents, removals) = (state.counts().documents, state.values_removed());
+        let documents = state.counts().documents;
+        let removals = state.values_removed();
         let counts_differ = (documents, removals) != (self.documents, self.removals);
         let has_news = |name: &str| state.document(name).is_some_and(|it| is_news(name, it, &self.clock, schemas));
         let changed = self.position.and_then(|position| log.since(position));

@@ -56,7 +56,8 @@ impl Snapshot {
     /// A full snapshot of a store whose node does not run. It has no registers, because the votes of one node do not
     /// show what a majority has decided.
     pub fn of_store(loaded: Loaded, node: &str, at_ms: u64) -> Result<Self, CheckpointError> {
-        let (state, cluster) = (loaded.state, loaded.cluster.ok_or(CheckpointError::NoCluster)?);
+        let state = loaded.state;
+        let cluster = loaded.cluster.ok_or(CheckpointError::NoCluster)?;
         let documents = state.snapshot().finish();
         let consensus = Consensus::load(loaded.ballots, 0, ReplicaId::from_bytes(&[0; 48]), std::iter::empty());
         let header = Header {
@@ -112,8 +113,10 @@ impl Snapshot {
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),
         };
-        let (parent, replicas) = (parent.cloned().unwrap_or_default(), cx.state.replica_mark());
-        let (meta, registers) = (cx.state.meta_rows_since(&parent.replicas), registers.unwrap_or_default());
+        let parent = parent.cloned().unwrap_or_default();
+        let replicas = cx.state.replica_mark();
+        let meta = cx.state.meta_rows_since(&parent.replicas);
+        let registers = registers.unwrap_or_default();
         let forgets_deletions = cx.config.planted(Mutant::CheckpointForgetsDeletion);
         Ok(Deferred::new(move || {
             let mut documents = documents.finish();
@@ -128,7 +131,8 @@ impl Snapshot {
     /// Keep the mark once the file is stored. If the file cannot be stored, the previous mark is still valid.
     pub fn mark(&self) -> Mark {
         let changed = if self.header.parent.is_some() { &self.documents[..] } else { &[] };
-        let (registers, replicas) = (self.registers.clone(), self.replicas.clone());
+        let registers = self.registers.clone();
+        let replicas = self.replicas.clone();
         let pages = Arc::new(self.parent.pages.after(changed));
         Mark { id: self.header.id.clone(), position: self.position, registers, replicas, pages }
     }
@@ -143,7 +147,8 @@ impl Snapshot {
     pub fn into_parts(self) -> (FileWriter, impl Iterator<Item = Part> + Send) {
         let mut file = FileWriter::new(&self.header);
         file.append(&self.meta_and_registers());
-        let (mut documents, saved) = (self.documents.into_iter(), self.parent.pages);
+        let mut documents = self.documents.into_iter();
+        let saved = self.parent.pages;
         let next_part = move || {
             let mut bytes = 0;
             let last = documents.as_slice().iter().position(|(name, document)| {

@@ -25,7 +25,8 @@ fn take(net: &mut TestCluster, since: Option<&Mark>, registers: Option<Arc<Regis
 
 fn documents(chain: &[&Snapshot], prefix: &str) -> Json {
     let files: Vec<Vec<u8>> = chain.iter().map(|snapshot| snapshot.to_bytes()).collect();
-    let (header, mut folded) = (Chain::of(&files).unwrap().verify().unwrap(), Vec::new());
+    let header = Chain::of(&files).unwrap().verify().unwrap();
+    let mut folded = Vec::new();
     Chain::of(&files).unwrap().fold(&header, |piece| folded.extend(piece)).unwrap();
     Contents::of(Checkpoint::load(&[folded]).unwrap()).documents(prefix).collect()
 }
@@ -79,7 +80,8 @@ fn an_incremental_checkpoint_has_catch_ups_and_collected_deletions_but_not_the_r
 #[test]
 fn a_removed_field_is_news_once_whenever_its_tombstone_is_collected() {
     for is_seen_early in [false, true] {
-        let (mut net, mut baseline) = (settled(1), Baseline::default());
+        let mut net = settled(1);
+        let mut baseline = Baseline::default();
         net.put(0, "notes/a", json!({ "kept": 1, "removed": 1 }));
         net.run(12_000);
         net.nodes[0].replica.has_news(&mut baseline);
@@ -130,7 +132,8 @@ fn voters_send_only_the_registers_that_differ() {
         // These fill the first page. A voter may have another ballot for the set of voters, which is on the second.
         (0..LISTED_MAX).for_each(|n| decide_host(&mut net, 0, &format!("vms/{n}"), "ash"));
         net.settle();
-        let (before, asked) = (net.sent_bytes, net.nodes[0].replica.read_registers(net.now));
+        let before = net.sent_bytes;
+        let asked = net.nodes[0].replica.read_registers(net.now);
         net.carry_out(0);
         net.drain_wires();
         let registers = net.nodes[0].events.iter().find_map(|event| match event {
@@ -170,7 +173,8 @@ fn a_checkpoint_of_another_format_is_refused_by_its_number() {
 fn a_small_change_of_a_large_document_costs_few_pages_and_merged_changes_keep_each_version() {
     let mut net = settled(1);
     let mut fields: Json = (0..100).map(|n| (format!("f{n}"), format!("{n:03}").repeat(400))).collect();
-    let (mut chain, mut versions) = (vec![take(&mut net, None, None)], Vec::new());
+    let mut chain = vec![take(&mut net, None, None)];
+    let mut versions = Vec::new();
     for n in 0..4 {
         fields[format!("f{}", 30 * n)] = json!("y".repeat(3_000));
         net.write(0, "notes/large", crate::document::Write::Put(fields.as_object().unwrap().clone()).diff());

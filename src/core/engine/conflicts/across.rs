@@ -107,7 +107,8 @@ impl Conflicts {
         let due = std::mem::take(&mut self.due).into_iter();
         let check =
             RuleCheck::new(due.map(|collection| (collection.clone(), cx.schemas.detector(&collection))).collect());
-        (self.checks_begun, self.has_new_schema) = (self.checks_begun + 1, false);
+        self.checks_begun = self.checks_begun + 1;
+        self.has_new_schema = false;
         Copying { unread: check.collections().map(|collection| (collection.into(), None)).collect(), check }
     }
 

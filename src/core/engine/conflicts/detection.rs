@@ -175,14 +175,16 @@ impl Conflicts {
 
     /// The first waiting document whose collection does not pause. Otherwise the time at which a pause ends, in µs.
     fn next_waiting(&self, now: Now) -> Result<Arc<str>, u64> {
-        let (mut from, mut due_us) = (String::new(), u64::MAX);
+        let mut from = String::new();
+        let mut due_us = u64::MAX;
         while let Some(name) = self.waiting.range::<str, _>((Bound::Included(&*from), Bound::Unbounded)).next() {
             let resume_us = self.pace.resume_us(collection_of(name));
             if resume_us <= now.mono_us {
                 return Ok(name.clone());
             }
             // `0` is the character after `/`.
-            (from, due_us) = (format!("{}0", collection_of(name)), due_us.min(resume_us));
+            from = format!("{}0", collection_of(name));
+            due_us = due_us.min(resume_us);
         }
         Err(due_us)
     }
@@ -346,7 +348,8 @@ impl<'a> Documents<'a> {
 
     /// What other policies would change in some documents after `after`.
     pub fn preview(&self, policies: &Policies, after: Option<&str>) -> PreviewSlice {
-        let (mut slice, mut portion) = (PreviewSlice::default(), Portion::new(self.config.limits.checked_at_once));
+        let mut slice = PreviewSlice::default();
+        let mut portion = Portion::new(self.config.limits.checked_at_once);
         let names = self.conflicts.documents_from(after.map_or(Bound::Unbounded, Bound::Excluded));
         for name in names.filter(|name| !Property::System.holds_for(collection_of(name))) {
             if portion.is_full() {

@@ -220,7 +220,8 @@ impl Conflicts {
 
     /// How far the checks have come.
     pub fn progress(&self) -> Progress {
-        let (checks_begun, checks_ended) = (self.checks_begun, self.checks_ended);
+        let checks_begun = self.checks_begun;
+        let checks_ended = self.checks_ended;
         let is_due = !self.due.is_empty() || checks_ended < checks_begun;
         Progress { is_behind: self.is_behind(), is_due, checks_begun, checks_ended }
     }

@@ -37,12 +37,14 @@ fn each_node_lists_the_first_documents_that_break_a_rule_and_counts_the_others()
     let mut world = TestCluster::new(2);
     let rule = |n: usize| json!({ "name": format!("r{n}"), "check": format!("doc.breaks != {n}") });
     declare(&mut world, (0..64).map(rule).collect());
-    let (mut breaking, mut random) = ([BTreeSet::new(), BTreeSet::new()], 1_usize);
+    let mut breaking = [BTreeSet::new(), BTreeSet::new()];
+    let mut random = 1_usize;
     // The number of documents that break `r0` crosses the limit in both directions.
     for tenths in [9, 9, 5, 1, 1, 1, 9, 9] {
         for _ in 0..150 {
             random = random * 48_271 % 2_147_483_647;
-            let (name, breaks) = (name(random % 200), usize::from(random / 200 % 10 >= tenths));
+            let name = name(random % 200);
+            let breaks = usize::from(random / 200 % 10 >= tenths);
             breaking.iter_mut().for_each(|names| _ = names.remove(&name));
             if random / 2_000 % 8 > 0 {
                 world.put(0, &name, json!({ "breaks": breaks }));
@@ -101,7 +103,9 @@ fn slow_rules_hold_up_neither_writes_nor_a_start_nor_the_checks_of_other_collect
 fn slow_rules_get_an_eighth_of_the_time_also_on_a_slow_host() {
     let mut world = with_slow_rules();
     // Each check takes 500 ms instead of 50, so one follows every four seconds.
-    let (first, end_us, mut timed) = (checked(&world), world.now.mono_us + 20_000_000, 0);
+    let first = checked(&world);
+    let end_us = world.now.mono_us + 20_000_000;
+    let mut timed = 0;
     while world.now.mono_us < end_us {
         let has_checked = std::mem::replace(&mut timed, checked(&world)) < timed;
         world.pass(if has_checked { 500 } else { 10 });

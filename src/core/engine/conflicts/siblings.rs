@@ -134,7 +134,8 @@ impl Conflicts {
 
     /// Records the edits of a `text` or `json` field that lost against its removal.
     fn enter_edits(&mut self, name: &str, field: &str, cx: &Context<'_>) {
-        let (schema, replica_table) = (cx.schemas.of(collection_of(name)).0, cx.state.replica_table());
+        let schema = cx.schemas.of(collection_of(name)).0;
+        let replica_table = cx.state.replica_table();
         let Some(document) = cx.state.document(name).map(|document| schema.gather(document)) else { return };
         let seen = reading::cells(&document, schema.names(field).next().unwrap_or(field), replica_table);
         let field = &*path::join(schema.current_name(field), None);

@@ -106,7 +106,8 @@ fn a_new_policy_is_checked_in_portions_but_applies_to_reads_at_once() {
     let priority = json!([{ "name": "r", "resolver": "priority", "order": ["stopped"] }]);
     assert_eq!(world.get(0, "vms/7"), json!({ "power_state": "running" }));
     let definition = json!({ "definition": { "rules": priority } }).as_object().unwrap().clone();
-    let (address, now) = (crate::document::Address::parse("policies/p").unwrap(), world.now);
+    let address = crate::document::Address::parse("policies/p").unwrap();
+    let now = world.now;
     let replica = &mut world.nodes[0].replica;
     replica.write(&[(address, Write::Put(definition))], Awaited::Here, now).unwrap();
     assert!(replica.conflicts().is_behind(), "a thousand documents are not checked in one step");

@@ -78,7 +78,8 @@ impl Violations {
     /// Forgets the collections whose rules have changed. All their documents must be checked again.
     pub fn follow(&mut self, schemas: &Schemas) {
         let is_outdated = |collection: &str, table: &Table| {
-            let (old, new) = (table.detector.rules(), schemas.detector(collection));
+            let old = table.detector.rules();
+            let new = schemas.detector(collection);
             !old.iter().map(|ready| &ready.rule).eq(new.rules().iter().map(|ready| &ready.rule))
         };
         let outdated = self.tables.extract_if(.., |collection, table| is_outdated(collection, table));
@@ -102,7 +103,8 @@ impl Table {
     fn set(&mut self, name: &Arc<str>, bits: u128) -> Option<Moves> {
         let before = if bits == 0 { self.broken.remove(name) } else { self.broken.insert(name.clone(), bits) };
         let changed = Some(before.unwrap_or(0) ^ bits).filter(|changed| *changed != 0)?;
-        let (places, mut moves) = ((LISTED_MAX / self.by_rule.len()).min(LISTED_PER_RULE_MAX), Moves::default());
+        let places = (LISTED_MAX / self.by_rule.len()).min(LISTED_PER_RULE_MAX);
+        let mut moves = Moves::default();
         for (number, Breakers { listed, unlisted }) in self.by_rule.iter_mut().enumerate() {
             let has_bit = |bits: u128| (bits >> number) & 1 == 1;
             if !has_bit(changed) {

@@ -165,7 +165,8 @@ impl Votes {
 /// This node's nomination, from its own policies. `None` if it does not see the conflict or has no policy for it.
 pub(in crate::engine) fn nominee(conflict: &str, documents: Documents<'_>) -> Option<Vec<u8>> {
     let conflict = documents.conflicts.get(conflict)?;
-    let (name, field) = (conflict.document.as_str(), conflict.field.as_deref()?);
+    let name = conflict.document.as_str();
+    let field = conflict.field.as_deref()?;
     let view = documents.merged(name, documents.state.document(name)?)?;
     let spent = Spent::default();
     let in_force = documents.in_force(documents.schemas.policies(), &spent);

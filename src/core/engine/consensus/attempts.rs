@@ -158,7 +158,8 @@ impl Consensus {
             return self.end_without(register, error, cx);
         }
         let Some(voters) = &self.voters else { return };
-        let (counted, floor) = (self.counted(voters, cx), voters.floor());
+        let counted = self.counted(voters, cx);
+        let floor = voters.floor();
         let needs_document = self.running.get(register).is_some_and(|running| running.at.needs_document);
         let published = self.published(register, needs_document, cx);
         // The ballot must be above all ballots of earlier epochs, because voters may have freed the register.
@@ -207,7 +208,8 @@ impl Consensus {
         let Some(voters) = &self.voters else { return };
         let version = voters.version;
         for node in voters.nodes() {
-            let (register, question) = (register.to_string(), question.clone());
+            let register = register.to_string();
+            let question = question.clone();
             self.say(node, BallotMessage::Question { register, version, question }, cx);
         }
     }

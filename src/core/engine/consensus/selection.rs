@@ -69,7 +69,8 @@ impl Selection<'_> {
 
     /// The next set, if this voter has left, abstains, or has a new store.
     fn replaced_voter(&self, voter: &Voter, candidates: &[Voter]) -> Option<Vec<Voter>> {
-        let (member, mut set) = (self.cx.members.get(&voter.node)?, without(self.voters, voter));
+        let member = self.cx.members.get(&voter.node)?;
+        let mut set = without(self.voters, voter);
         let has_new_store = member.acceptor.is_some_and(|store| store != voter.store);
         if member.left || self.attributes(voter).abstains || has_new_store && self.cx.members.is_barred(&voter.node) {
             // Add the replacement in the same change. A smaller set may not survive the next failure.

@@ -144,7 +144,8 @@ impl Consensus {
             consensus.start_new_store();
         }
         let votes = consensus.written_votes();
-        (consensus.storage.votes.at_start, consensus.storage.votes.durable) = (votes, votes);
+        consensus.storage.votes.at_start = votes;
+        consensus.storage.votes.durable = votes;
         consensus
     }
 
@@ -187,8 +188,10 @@ impl Consensus {
         let registers = self.acceptor.registers().map(|(name, _)| (register_key(name), None));
         self.storage.dirty.extend(registers);
         self.storage.dirty.insert(STORE.to_vec(), None);
-        (self.storage.id, self.storage.sum) = (StoreId(self.id.incarnation.0), 0);
-        (self.version_on_disk, self.version_reported) = (0, 0);
+        self.storage.id = StoreId(self.id.incarnation.0);
+        self.storage.sum = 0;
+        self.version_on_disk = 0;
+        self.version_reported = 0;
         self.acceptor = Acceptor::default();
         self.held.clear();
         self.waiting.clear();
@@ -222,7 +225,8 @@ impl Consensus {
     /// Stores the freed clock. It goes to the disk with the next write.
     pub(super) fn keep_freed(&mut self, freed: Freed) {
         self.storage.put_freed(&self.freed, &freed);
-        (self.freed, self.freed_revision) = (freed, self.freed_revision + 1);
+        self.freed = freed;
+        self.freed_revision = self.freed_revision + 1;
     }
 
     /// Stores these voters as the current ones.
@@ -281,7 +285,9 @@ impl Consensus {
     /// [`Consensus::handle_persisted`] when the batch is on the disk.
     pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) -> Vec<Due> {
         if std::mem::take(&mut self.storage.votes.is_due) {
-            let (store, incarnation, seq) = (self.store(), self.id.incarnation, self.written_votes() + 1);
+            let store = self.store();
+            let incarnation = self.id.incarnation;
+            let seq = self.written_votes() + 1;
             self.keep_evidence(self.id.node, DurabilityEvidence { store, incarnation, seq });
         }
         self.storage.take_rows(rows);

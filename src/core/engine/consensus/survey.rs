@@ -55,7 +55,9 @@ struct Page<'a> {
 
 impl<'a> Page<'a> {
     fn of(acceptor: &'a Acceptor, after: Option<&str>) -> Self {
-        let (after, mut registers, mut bytes) = (after.map(Arc::<str>::from), Vec::new(), 0);
+        let after = after.map(Arc::<str>::from);
+        let mut registers = Vec::new();
+        let mut bytes = 0;
         for (name, count) in acceptor.registers_after(after.as_ref()).map(|name| &**name).zip(1..) {
             if let Some(accepted) = acceptor.get(name).and_then(|held| held.accepted.as_ref()) {
                 bytes += accepted.value.len();
@@ -96,7 +98,8 @@ impl Consensus {
             Err(error) => self.end_survey(id, Err(error)),
             Ok(_) if self.surveys.len() >= SURVEYS_MAX => self.end_survey(id, Err(QuorumError::Busy)),
             Ok(voters) => {
-                let (nodes, due_us) = (Vec::from_iter(voters.nodes()), cx.now.mono_us + SILENCE_US);
+                let nodes = Vec::from_iter(voters.nodes());
+                let due_us = cx.now.mono_us + SILENCE_US;
                 let survey = Survey { voters, complete: BTreeSet::new(), registers: Registers::new(), due_us };
                 self.surveys.insert(id, survey);
                 self.ask_for_page(id, &nodes, None, cx);
@@ -109,7 +112,8 @@ impl Consensus {
     fn ask_for_page(&mut self, id: QuorumRequestId, nodes: &[NodeId], after: Option<&str>, cx: &Context<'_>) {
         let own = self.own();
         let Some(survey) = self.surveys.get_mut(&id) else { return };
-        let (version, mut digest) = (survey.voters.version, None);
+        let version = survey.voters.version;
+        let mut digest = None;
         if survey.voters.has(&own) && self.acceptor.version() == version {
             // The survey must have this page before any answer may leave it out.
             let page = Page::of(&self.acceptor, after);
@@ -122,7 +126,8 @@ impl Consensus {
             digest = Some(page.digest());
         }
         for node in nodes {
-            let (survey, after) = (id.0, after.map(str::to_owned));
+            let survey = id.0;
+            let after = after.map(str::to_owned);
             let question = match digest {
                 Some(digest) => BallotMessage::SurveyUnlessSame { survey, version, after, digest },
                 None => BallotMessage::Survey { survey, version, after },

@@ -142,7 +142,8 @@ impl Consensus {
         if cx.now.mono_us < self.sweep.due_us {
             return;
         }
-        let (len, most) = (self.acceptor.len(), cx.config.limits.registers);
+        let len = self.acceptor.len();
+        let most = cx.config.limits.registers;
         if len <= most {
             self.sweep.pass = None;
             return;
@@ -190,7 +191,8 @@ impl Consensus {
         stay.iter().for_each(|register| self.schedule_fields_check(register, cx.now));
         if last.is_none() {
             let pause_us_max = if self.is_crowded(cx) { CROWDED_PAUSE_US_MAX } else { PAUSE_US_MAX };
-            let (sweep, len) = (&mut self.sweep, self.acceptor.len());
+            let sweep = &mut self.sweep;
+            let len = self.acceptor.len();
             sweep.kept = Some(sweep.kept.map_or(len, |kept| kept.min(len)));
             // Some leases have not ended yet. Wait longer before each further pass.
             sweep.pass_us = cx.now.mono_us + (cx.now.mono_us - sweep.epoch_us).clamp(PASS_US, pause_us_max);

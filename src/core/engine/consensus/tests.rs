@@ -176,7 +176,8 @@ fn the_voters_grow_although_the_lowest_member_has_no_link_to_the_candidates() {
     let mut world = TestCluster::new(6);
     let mut by_id: Vec<usize> = (0..6).collect();
     by_id.sort_by_key(|node| world.id(*node));
-    let (lowest, candidates) = (by_id[0], &by_id[4..]);
+    let lowest = by_id[0];
+    let candidates = &by_id[4..];
     let abstain = |world: &mut TestCluster, nodes: &[usize], abstains| {
         nodes.iter().for_each(|node| {
             world.nodes[*node].replica.set_attributes(MemberAttributes { abstains, ..MemberAttributes::ORDINARY })
@@ -339,7 +340,9 @@ fn a_voter_with_a_new_store_is_admitted_again_and_learns_earlier_decisions() {
 fn an_idle_voter_with_a_rolled_back_disk_resigns_too() {
     for restarted in [&[][..], &[0, 2]] {
         let mut world = settled(3);
-        let (old, store, written) = (world.disk(1), world.store(1), world.replica(1).own_seq());
+        let old = world.disk(1);
+        let store = world.store(1);
+        let written = world.replica(1).own_seq();
         let token = world.granted(0, acquire(1));
         world.run(1_000);
         // The reports of the first vote go to the disks with the next one.
@@ -361,7 +364,8 @@ fn renewals_share_a_commit_and_wait_at_most_200_ms() {
     }
     let mut commits_of = |names: &[String]| {
         world.settle();
-        let (commits, mut asked) = (world.replica(1).statistics().commits, Vec::new());
+        let commits = world.replica(1).statistics().commits;
+        let mut asked = Vec::new();
         for step in 0..20 {
             if let Some(name) = names.get(step) {
                 let token = world.replica(0).ballots().acceptor().guard(name).unwrap().lock.token;
@@ -408,7 +412,8 @@ fn a_voter_with_a_rolled_back_disk_resigns_and_is_admitted_again() {
 fn a_returning_voter_receives_the_open_questions() {
     let mut world = settled(3);
     world.partition(&[0], &[2]);
-    let (now, asked) = (world.now, world.ask_lock(0, acquire(1)));
+    let now = world.now;
+    let asked = world.ask_lock(0, acquire(1));
     // Node 1 goes away before it receives the question, and node 2 is back.
     world.heal();
     while world.deliver(0, 2) || world.deliver(2, 0) {}

@@ -209,8 +209,10 @@ impl Persistence {
         info: &FlushInfo<'_>,
         cx: &mut Context<'_>,
     ) {
-        let (number, own_seq) = (self.next, cx.state.clock().get(cx.own.slot));
-        let (file, with_flush) = (self.log_file(cx), self.is_flush_due(cx));
+        let number = self.next;
+        let own_seq = cx.state.clock().get(cx.own.slot);
+        let file = self.log_file(cx);
+        let with_flush = self.is_flush_due(cx);
         let mut record = cx.state.restart_journal(cx.config.limits.record_bytes).unwrap_or_default();
         for StoreWrite { tree, key, value } in rows.writes.iter().filter(|_| file.is_some()) {
             Change::Row { tree: *tree, key, value: value.as_deref() }.write(&mut record);
@@ -246,7 +248,8 @@ impl Persistence {
         let mut flush = Flush { keep_from: self.forget_log_files(&stable, cx), ..Flush::default() };
         let store = self.header.map_or(cx.own.id.incarnation.0, |header| header.store);
         let header = Header { store, acceptor: info.acceptor.0, first: self.next, cluster: cx.cluster };
-        (self.header, self.flush_due_ms) = (Some(header), None);
+        self.header = Some(header);
+        self.flush_due_ms = None;
         flush.rows.writes = std::mem::take(&mut self.rows);
         flush.rows.put(Tree::Meta, POSITION, header.encode());
         cx.cluster.iter().for_each(|cluster| flush.rows.put(Tree::Meta, CLUSTER, cluster.0));
@@ -298,7 +301,8 @@ impl Persistence {
 
     pub(in crate::engine) fn on_redo_synced(&mut self, ticket: Ticket, cx: &mut Context<'_>) -> Option<Waiting> {
         let running = self.running.iter_mut().find(|running| running.ticket == ticket)?;
-        let (commit, number) = (running.commit.take()?, running.number);
+        let commit = running.commit.take()?;
+        let number = running.number;
         Some(self.on_committed(commit, number, cx))
     }
 
@@ -320,7 +324,8 @@ impl Persistence {
 
     pub(in crate::engine) fn on_persist_failed(&mut self, ticket: Ticket, reason: String, cx: &mut Context<'_>) {
         let Some(failed) = self.running.iter_mut().find(|running| running.ticket == ticket) else { return };
-        (failed.has_failed, failed.retry_ms) = (true, Some(cx.now.mono_ms() + PERSIST_RETRY_MS));
+        failed.has_failed = true;
+        failed.retry_ms = Some(cx.now.mono_ms() + PERSIST_RETRY_MS);
         cx.out.emit(Event::StorageFailed { reason });
     }
 

@@ -58,7 +58,8 @@ impl Collector {
 /// `None` if the floor stays.
 fn next_floor(durable: &Clock, room_bytes: usize, cx: &mut DataContext<'_>) -> Option<Clock> {
     let overview = cx.membership.overview();
-    let (tombstones, state) = (cx.state.counts().tombstones, &mut *cx.state);
+    let tombstones = cx.state.counts().tombstones;
+    let state = &mut *cx.state;
     state.plant_forgotten_replica(&overview.stable, cx.own.slot);
     let lacked = || overview.cleanup.differences(state.floor()).filter(|(_, _, floor)| *floor == 0);
     if tombstones == 0 && lacked().nth(FLOOR_LAG_REPLICAS).is_none() {
@@ -80,7 +81,8 @@ fn next_floor(durable: &Clock, room_bytes: usize, cx: &mut DataContext<'_>) -> O
 /// True if the tombstones take memory that new documents need. The tombstone of a small value is almost as large as the
 /// value, so a deletion alone frees little.
 fn crowd_out_data(state: &State, room_bytes: usize) -> bool {
-    let (entries, tombstones) = (state.counts().entries.max(1), state.counts().tombstones);
+    let entries = state.counts().entries.max(1);
+    let tombstones = state.counts().tombstones;
     tombstones * ENTRIES_PER_TOMBSTONE >= entries && state.bytes() / entries * tombstones > room_bytes / ROOM_PER_BYTE
 }
 

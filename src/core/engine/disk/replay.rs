@@ -74,7 +74,8 @@ impl Replay {
         let damaged = |reason: &str| LoadError::Log { file: first, reason: reason.to_owned() };
         let contents = Contents::read_with(first, bytes, cipher);
         if self.position.is_none() && self.hooks.planted(Mutant::LogOutlivesStore) {
-            (self.position, self.loaded.log.next) = (contents.header, contents.header);
+            self.position = contents.header;
+            self.loaded.log.next = contents.header;
         }
         let (Some(position), Some(next)) = (self.position, self.loaded.log.next) else {
             return Err(damaged("it belongs to another store, or the store is empty"));

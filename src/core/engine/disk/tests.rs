@@ -38,7 +38,8 @@ fn a_replay_restores_batches_catch_ups_and_the_collection_floor() {
     (0..2).for_each(|node| world.set(node, "vms/1", "a", node + 7));
     world.heal();
     world.settle();
-    let (live, loaded) = (world.replica(1).state(), load_with(&world.disk(1), &world.nodes[1].log).unwrap());
+    let live = world.replica(1).state();
+    let loaded = load_with(&world.disk(1), &world.nodes[1].log).unwrap();
     assert!(loaded.log.replayed > 0 && !live.floor().is_empty());
     let state = loaded.state;
     let kept = state.feed().after(0);
@@ -110,7 +111,8 @@ fn the_size_of_the_state_follows_its_changes() {
     }
     (0..10).for_each(|n| world.write(0, &format!("a/{n}"), Write::Delete));
     world.run(20_000);
-    let (bytes, loaded) = (world.replica(0).state().bytes(), load_with(&world.disk(0), &world.nodes[0].log).unwrap());
+    let bytes = world.replica(0).state().bytes();
+    let loaded = load_with(&world.disk(0), &world.nodes[0].log).unwrap();
     assert!((100_000..120_000).contains(&(bytes - before)), "{before} -> {bytes}");
     assert_eq!(loaded.state.bytes(), bytes);
 }
@@ -147,7 +149,8 @@ fn the_only_voter_does_not_take_its_new_writes_for_the_data_of_its_cluster() {
     world.damaged = Some(Loaded { cluster: world.replica(1).cluster(), ..Loaded::default() });
     world.restart(0, Some(Default::default()));
     // The voters arrive before the catch-up ends.
-    let (peer, now) = (world.id(1), world.now);
+    let peer = world.id(1);
+    let now = world.now;
     world.nodes[0]
         .replica
         .drive(now, |consensus, cx| consensus.handle_message(peer, BallotMessage::Voters(voters), cx));
@@ -186,7 +189,8 @@ fn a_node_keeps_its_data_if_it_stores_newer_voters_and_restarts_alone() {
     world.run(30_000);
     let voters = world.replica(0).ballots().voters().cloned().unwrap();
     assert_eq!(voters.nodes().len(), 3);
-    let (peer, now) = (world.id(0), world.now);
+    let peer = world.id(0);
+    let now = world.now;
     world.nodes[1]
         .replica
         .drive(now, |consensus, cx| consensus.handle_message(peer, BallotMessage::Voters(voters.clone()), cx));
@@ -228,7 +232,8 @@ fn a_burst_of_writes_that_nobody_awaits_shares_one_commit_but_a_single_write_doe
     world.put(0, "vms/0", json!({"a": 1}));
     let commits = world.replica(0).statistics().commits;
     for n in 1..10 {
-        let (write, now) = ((Address::new("vms", &n.to_string()).unwrap(), Write::Put(Default::default())), world.now);
+        let write = (Address::new("vms", &n.to_string()).unwrap(), Write::Put(Default::default()));
+        let now = world.now;
         world.nodes[0].replica.write(&[write], Awaited::No, now).unwrap();
         world.carry_out(0);
     }
@@ -240,7 +245,8 @@ fn a_burst_of_writes_that_nobody_awaits_shares_one_commit_but_a_single_write_doe
 
     world.put(0, "vms/0", json!({"a": 2}));
     world.now.mono_us += 200;
-    let (write, now) = ((Address::parse("vms/0").unwrap(), Write::Delete), world.now);
+    let write = (Address::parse("vms/0").unwrap(), Write::Delete);
+    let now = world.now;
     let commits = world.replica(0).statistics().commits;
     world.nodes[0].replica.write(&[write], Awaited::No, now).unwrap();
     world.carry_out(0);
@@ -252,7 +258,8 @@ fn a_peer_reports_an_awaited_batch_that_arrived_during_a_commit() {
     let mut world = cluster(2);
     world.slow_disks = true;
     world.put(1, "vms/1", json!({"a": 1}));
-    let (write, now) = ((Address::parse("vms/2").unwrap(), Write::Put(Default::default())), world.now);
+    let write = (Address::parse("vms/2").unwrap(), Write::Put(Default::default()));
+    let now = world.now;
     let seq = world.nodes[0].replica.write(&[write], Awaited::Members, now).unwrap().seq.unwrap();
     world.carry_out(0);
     for node in 0..2 {

@@ -79,7 +79,8 @@ impl Membership {
     pub(super) fn update_shifts(&mut self, nodes: &[NodeId], cx: &mut Context<'_>) {
         let mut has_changed = false;
         for node in nodes {
-            let (view, before) = (self.view(cx), self.shifts.0.get(node).and_then(|shift| shift.current));
+            let view = self.view(cx);
+            let before = self.shifts.0.get(node).and_then(|shift| shift.current);
             let current = view.at_work(node);
             if current == before || !self.members.is_present(node) {
                 continue;

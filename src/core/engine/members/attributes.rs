@@ -29,7 +29,8 @@ impl Membership {
 
     /// Sets whether this node refuses writes.
     pub fn set_cannot_write(&mut self, cannot_write: bool) {
-        (self.cannot_write, self.unreachable_for) = (cannot_write, None);
+        self.cannot_write = cannot_write;
+        self.unreachable_for = None;
     }
 
     pub fn on_attributes(&self, peer: NodeId, attributes: MemberAttributes, cx: &mut Context<'_>) {

@@ -62,7 +62,8 @@ pub enum Absence {
 impl Membership {
     /// Call this with each round of heartbeats.
     pub fn count_absences(&mut self, cx: &Context<'_>) {
-        let (view, now_ms) = (self.view(cx), cx.now.mono_ms());
+        let view = self.view(cx);
+        let now_ms = cx.now.mono_ms();
         let mut counted = BTreeMap::new();
         if !(self.unreachable.is_empty() && self.countdowns.is_empty()) && view.judges_absences() {
             let step_ms = now_ms.saturating_sub(self.absences.counted_at_ms).min(STEP_MS_MAX);
@@ -73,7 +74,8 @@ impl Membership {
             }
             self.countdowns.counted_ms += step_ms;
         }
-        (self.absences.counted, self.absences.counted_at_ms) = (counted, now_ms);
+        self.absences.counted = counted;
+        self.absences.counted_at_ms = now_ms;
     }
 
     /// Call this if some of the due updates could not be written. It delays the next attempt.
@@ -95,7 +97,8 @@ impl MembershipView<'_> {
         let is_back = |node: &NodeId| self.voters_reach(node) == Some(true);
         let due = |(node, ms): (&NodeId, &u64)| {
             let member = self.members().get(node).filter(|member| !member.left && !is_back(node))?;
-            let (after_ms, waited_ms) = (member.expiry.after_ms, ms.saturating_sub(turn_ms));
+            let after_ms = member.expiry.after_ms;
+            let waited_ms = ms.saturating_sub(turn_ms);
             let next_ms = member.absent_ms.saturating_add((after_ms / 4).min(RECORD_MS_MAX)).min(after_ms);
             match waited_ms >= after_ms && !voters.contains(node) {
                 true => Some((*node, Absence::Expired)),
@@ -211,7 +214,8 @@ mod tests {
         world.run(2 * AFTER_MS);
         world.edit(0, "notes/a", Edit::Set { field: "n".into(), value: json!(1) });
         world.run(60_000);
-        let (writer, stable) = (world.replica(0), world.replica(0).membership().stable());
+        let writer = world.replica(0);
+        let stable = world.replica(0).membership().stable();
         assert_eq!(stable.get(writer.state().replica_table().slot(&writer.id()).unwrap()), writer.own_seq());
         let mut shortened = SessionToken::of_write(writer.id().key(), writer.own_seq());
         writer.sessions().shorten_token(&mut shortened, &stable);

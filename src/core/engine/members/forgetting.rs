@@ -140,7 +140,8 @@ impl MembershipView<'_> {
         // A member that has just returned must catch up before it can say so.
         let gone = due.filter(|node| !voters.contains(node) && !self.has_link_to_voter(node));
         let record = |node| {
-            let (member, (_, gone_ms)) = (self.members().get(&node)?, *by_node.get(&node)?);
+            let member = self.members().get(&node)?;
+            let (_, gone_ms) = *by_node.get(&node)?;
             Some((node, if gone_ms >= member.expiry.forget_ms { Gone::ForGood } else { Gone::For(gone_ms) }))
         };
         gone.filter_map(record).take(WRITTEN_AT_ONCE).collect()
@@ -231,7 +232,8 @@ mod tests {
 
     #[test]
     fn a_long_wait_is_recorded_in_steps() {
-        let (mut countdowns, node) = (Countdowns::default(), NodeId([1; 32]));
+        let mut countdowns = Countdowns::default();
+        let node = NodeId([1; 32]);
         let mut member = Member { left: true, expiry: Expiry::EPHEMERAL, ..Member::default() };
         for hours in [6, 12, 18, 24] {
             countdowns.note(node, Some(&member));

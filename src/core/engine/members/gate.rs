@@ -121,7 +121,8 @@ impl<'a> MembershipView<'a> {
     /// The level that this node must record now. A record can also disappear: a member that goes back to an older
     /// version lowers its own.
     pub(in crate::engine) fn gate_record_due(&self, now: Now) -> Option<u64> {
-        let (gate, own) = (&self.members().gate, own_level(self.config));
+        let gate = &self.members().gate;
+        let own = own_level(self.config);
         let level = if gate.opened < own && self.may_open_gate(now) { own } else { gate.opened };
         (gate.recorded() < level && self.is_member()).then_some(level)
     }

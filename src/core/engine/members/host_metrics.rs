@@ -105,7 +105,8 @@ impl Membership {
             asked.extend(cx.peers.neighbours().filter(can_answer));
         }
         asked.iter().for_each(|peer| cx.send(*peer, &Message::AskHostMetrics));
-        (self.hosts.asked, self.hosts.next_ask_ms) = (asked, cx.now.mono_ms() + ASK_PAUSE_MS);
+        self.hosts.asked = asked;
+        self.hosts.next_ask_ms = cx.now.mono_ms() + ASK_PAUSE_MS;
     }
 
     pub fn on_ask_host_metrics(&self, peer: NodeId, cx: &mut Context<'_>) {

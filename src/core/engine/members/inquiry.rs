@@ -98,7 +98,8 @@ impl Inquiry {
     }
 
     fn ask(&mut self, now_ms: u64) -> Message<'static> {
-        (self.session, self.due_ms) = (Some((now_ms, self.searched.clone())), now_ms + PAUSE_MS);
+        self.session = Some((now_ms, self.searched.clone()));
+        self.due_ms = now_ms + PAUSE_MS;
         // The peer accepts only the name of a cell that could exist. This one comes before those of all members.
         let before_members = CellName { document: members_prefix() + "0", key: EXISTENCE_KEY.to_vec() };
         let goal = Goal::CatchUp { kept_until: Some(before_members) };
@@ -239,7 +240,8 @@ mod tests {
     fn a_new_node_joins_the_previous_version_and_fetches_the_data_once() {
         let mut world = TestCluster::of_version_0_4(1, ASSUMED_LEVEL);
         fill(&mut world);
-        let (sent_bytes, new) = (world.sent_bytes, world.join_as("new"));
+        let sent_bytes = world.sent_bytes;
+        let new = world.join_as("new");
         world.run(5_000);
         assert!(world.agree() && world.replica(new).membership().has_data());
         assert_eq!(refusals(&world, new), 0);

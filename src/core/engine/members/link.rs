@@ -32,7 +32,8 @@ impl Membership {
             return;
         }
         let mut link = Link::new(link, cx.now.mono_ms(), cx.config.limits.live_window_bytes);
-        (link.protocol, link.probing) = (protocol, Probing::new(&cx.own.id.node, &peer));
+        link.protocol = protocol;
+        link.probing = Probing::new(&cx.own.id.node, &peer);
         cx.peers.open(peer, link);
         self.greet(peer, cx);
     }
@@ -70,10 +71,13 @@ impl Membership {
         }
         record.store = Some(hello.store);
         // The peer may now have a different store.
-        (record.voters, record.reported_own, record.cannot_write) = (0, (0, 0), false);
+        record.voters = 0;
+        record.reported_own = (0, 0);
+        record.cannot_write = false;
         record.evidence_of_us = hello.evidence;
         let again = record.link.as_mut().is_some_and(|link| {
-            (link.founding, link.is_held_back) = (hello.founding, self.members.has_expired(&peer));
+            link.founding = hello.founding;
+            link.is_held_back = self.members.has_expired(&peer);
             std::mem::replace(&mut link.greeted, true)
         });
         match (self.cluster(), hello.cluster) {
@@ -225,9 +229,12 @@ impl Membership {
     /// `voters`: see `Consensus::version_to_report`.
     pub fn send_heartbeat(&self, peer: NodeId, beat: Beat, voters: u64, cx: &mut Context<'_>) {
         let Some(link) = cx.peers.link_mut(&peer).filter(|link| link.established) else { return };
-        let (digests, report) = (cx.state.digests(), link.next_report(cx.durable));
+        let digests = cx.state.digests();
+        let report = link.next_report(cx.durable);
         let times = Timestamps { sent_ms: cx.now.mono_ms(), echo_ms: link.echo_ms };
-        let (has_data, attributes, cannot_write) = (self.has_data(), self.attributes, self.cannot_write);
+        let has_data = self.has_data();
+        let attributes = self.attributes;
+        let cannot_write = self.cannot_write;
         let pulse = Pulse { beat, cannot_write, votes: cx.electorate.durable_votes };
         link.probing.on_sent(beat, cx.now);
         cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, attributes, pulse });

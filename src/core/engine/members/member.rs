@@ -363,7 +363,8 @@ impl Membership {
     ) {
         let place = |member: Option<&Member>| member.map(|member| (member.left, member.region.clone()));
         if place(self.members.get(&node)) != place(member.as_ref()) {
-            (self.tree_due, self.unreachable_for) = (true, None);
+            self.tree_due = true;
+            self.unreachable_for = None;
         }
         self.changed.insert(node);
         if member.as_ref().is_none_or(|member| member.left) {

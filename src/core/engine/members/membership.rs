@@ -158,7 +158,8 @@ impl Membership {
 
     /// Makes this node the first member of a new cluster.
     pub fn found(&mut self, cluster: ClusterId, config: &Config, out: &mut Outbox) {
-        (self.cluster, self.data.is_set) = (Some(cluster), true);
+        self.cluster = Some(cluster);
+        self.data.is_set = true;
         self.open_gate(FEATURE_LEVEL, config);
         out.commit.touch();
     }

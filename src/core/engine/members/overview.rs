@@ -191,7 +191,8 @@ impl Membership {
             return cx.peers.iter_mut().flat_map(|(_, peer)| &mut peer.link).for_each(|link| link.has_overview = false);
         }
         let peers = || cx.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down);
-        let (own, Overview { reached, unwritable, .. }) = (cx.own.id.node, &mut self.overviews.own);
+        let own = cx.own.id.node;
+        let Overview { reached, unwritable, .. } = &mut self.overviews.own;
         // The links share this set, and compare its address first.
         if !reached.contains(&own) || !peers().map(|(node, _)| node).eq(reached.iter().filter(|node| **node != own)) {
             *reached = Arc::new(peers().map(|(node, _)| *node).chain([own]).collect());

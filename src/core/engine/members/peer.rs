@@ -193,7 +193,8 @@ impl Peer {
     /// Establishes the link. `base` covers the ops that both sides have on their disks.
     pub(in crate::engine) fn establish(&mut self, base: &Clock, now: Now) {
         if let Some(link) = &mut self.link {
-            (link.established, link.reported) = (true, base.clone());
+            link.established = true;
+            link.reported = base.clone();
             link.probing.on_established(now.mono_ms().saturating_sub(link.since_ms));
         }
         self.has_closed_gate = false;

@@ -102,13 +102,16 @@ impl Probing {
     }
 
     pub(super) fn on_heard(&mut self) {
-        (self.asked_ms, self.waited_rounds, self.is_suspected) = (None, None, false);
+        self.asked_ms = None;
+        self.waited_rounds = None;
+        self.is_suspected = false;
     }
 
     pub(super) fn on_sent(&mut self, beat: Beat, now: Now) {
         self.was_steady = beat == Beat::Steady;
         if beat != Beat::Answer {
-            (self.probed_ms, self.is_due) = (now.mono_ms(), false);
+            self.probed_ms = now.mono_ms();
+            self.is_due = false;
             self.asked_ms.get_or_insert(now.mono_ms());
         }
     }
@@ -195,7 +198,8 @@ impl Membership {
         let usual_ms = self.prober.usual_ms();
         let is_sweep = self.take_sweep(now_ms);
         let all_voters = cx.electorate.voters.map(Voters::nodes).unwrap_or_default();
-        let (is_all_steady, is_voter) = (self.is_all_steady(cx), cx.electorate.votes_here());
+        let is_all_steady = self.is_all_steady(cx);
+        let is_voter = cx.electorate.votes_here();
         let is_steady = |id: &NodeId| is_all_steady || is_voter && all_voters.contains(id);
         let live = |id: &NodeId| cx.peers.get(id).filter(|peer| peer.liveness == Liveness::Alive)?.established();
         let homes = all_voters.iter().filter(|_| !is_voter).filter_map(|id| Some((live(id)?, *id)));
@@ -229,7 +233,8 @@ impl Membership {
         let is_due = self.prober.is_sweep_due && now_ms >= self.prober.next_sweep_ms;
         if is_due {
             let pause_ms = SWEEP_PAUSE_MS.max(PAUSE_ROUND_TRIPS * self.prober.usual_ms());
-            (self.prober.is_sweep_due, self.prober.next_sweep_ms) = (false, now_ms + pause_ms);
+            self.prober.is_sweep_due = false;
+            self.prober.next_sweep_ms = now_ms + pause_ms;
         }
         is_due
     }
@@ -303,7 +308,8 @@ impl Membership {
 
     /// Tells the peers of the lost members, and closes the links that have been silent for too long.
     pub fn report_losses(&mut self, cx: &mut Context<'_>) {
-        let (prober, now_ms) = (&mut self.prober, cx.now.mono_ms());
+        let prober = &mut self.prober;
+        let now_ms = cx.now.mono_ms();
         prober.suspects.retain(|peer| cx.peers.get(peer).is_some_and(|peer| peer.liveness == Liveness::Down));
         let suspicion = (!prober.suspects.is_empty() && now_ms >= prober.next_suspicion_ms).then(|| {
             prober.next_suspicion_ms = now_ms + PAUSE_ROUND_TRIPS * prober.usual_ms();

@@ -36,7 +36,8 @@ fn run(world: &mut TestCluster, ms: u64, frozen: Option<usize>) -> Vec<usize> {
             heartbeats[from] += usize::from(Message::kind(&wire[0].1) == "heartbeat");
             world.deliver(from, to);
         }
-        (world.now.wall_ms, world.now.mono_us) = (world.now.wall_ms + 100, world.now.mono_us + 100_000);
+        world.now.wall_ms = world.now.wall_ms + 100;
+        world.now.mono_us = world.now.mono_us + 100_000;
         let running = (0..world.nodes.len()).filter(|node| Some(*node) != frozen);
         running.for_each(|node| world.input(node, crate::engine::Input::Tick));
     }
@@ -58,8 +59,8 @@ fn an_idle_member_sends_under_three_heartbeats_a_second_and_is_up_to_date() {
 fn all_notice_a_pause_and_nobody_reports_it() {
     let mut world = TestCluster::new(12);
     world.run(10_000);
-    let (paused, written) =
-        (members(&world)[0], |world: &TestCluster| observations(world.replica(0).documents()).len());
+    let paused = members(&world)[0];
+    let written = |world: &TestCluster| observations(world.replica(0).documents()).len();
     run(&mut world, 6_500, Some(paused));
     let others = (0..12).filter(|node| *node != paused);
     assert!(others.into_iter().all(|node| world.replica(node).membership().unreachable() == [world.id(paused)]));
@@ -73,7 +74,8 @@ fn all_notice_a_pause_and_nobody_reports_it() {
 fn a_member_that_was_frozen_for_long_reports_its_side() {
     let mut world = TestCluster::new(8);
     world.run(10_000);
-    let (frozen, from_ms) = (members(&world)[0], world.now.wall_ms);
+    let frozen = members(&world)[0];
+    let from_ms = world.now.wall_ms;
     run(&mut world, 20_000, Some(frozen));
     world.input(frozen, crate::engine::Input::Tick);
     // The peers have closed their links.
@@ -89,7 +91,8 @@ fn a_member_that_was_frozen_for_long_reports_its_side() {
 fn a_suspicion_alone_makes_nobody_down() {
     let mut world = TestCluster::new(8);
     world.run(10_000);
-    let (from, suspects) = (world.id(0), BTreeSet::from([world.id(2)]));
+    let from = world.id(0);
+    let suspects = BTreeSet::from([world.id(2)]);
     let link = world.replica(1).peers().established(&from).unwrap().id;
     world.input(1, crate::engine::Input::Message { peer: from, link, bytes: Message::Suspicion(suspects).encode() });
     world.run(5_000);
@@ -140,7 +143,8 @@ fn a_start_is_at_work_until_it_cannot_write_or_ends() {
 fn a_start_stays_at_work_behind_one_broken_link() {
     let mut world = TestCluster::new(8);
     world.run(10_000);
-    let (reader, writer) = (members(&world)[0], members(&world)[1]);
+    let reader = members(&world)[0];
+    let writer = members(&world)[1];
     let is_at_work = |world: &TestCluster| world.replica(reader).membership().is_at_work(&world.replica(writer).id());
     world.partition(&[reader], &[writer]);
     world.run(60_000);
@@ -155,8 +159,8 @@ fn who_waits_for_copies_or_for_a_final_time_does_not_wait_for_the_probes() {
     let (mut world, asker, _) = large();
     world.put(asker, "c/1", json!({ "n": 1 }));
     world.run(500);
-    let (clock, at): (Clock, _) =
-        (world.replica(asker).state().clock().clone(), HybridTime::from_ms(world.now.wall_ms));
+    let clock: Clock = world.replica(asker).state().clock().clone();
+    let at = HybridTime::from_ms(world.now.wall_ms);
     let now = world.now;
     world.nodes[asker].replica.request_clock_reports(at, now);
     for _ in 0..6 {

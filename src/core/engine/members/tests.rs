@@ -51,7 +51,8 @@ fn a_member_without_a_link_is_alive_until_the_voters_lose_it() {
 fn a_new_voter_is_alive_while_its_links_open_and_down_if_they_never_do() {
     let (mut world, ..) = large();
     let voters = |world: &TestCluster| world.replica(0).ballots().voters().unwrap().nodes();
-    let (before, ids) = (voters(&world), Vec::from_iter((0..NODES).map(|node| world.id(node))));
+    let before = voters(&world);
+    let ids = Vec::from_iter((0..NODES).map(|node| world.id(node)));
     let voter = (0..NODES).find(|node| before.contains(&ids[*node])).unwrap();
     let abstaining = MemberAttributes { abstains: true, ..MemberAttributes::ORDINARY };
     world.nodes[voter].replica.set_attributes(abstaining);

@@ -105,7 +105,8 @@ impl Membership {
     /// Notes the links that are needed from now on, and the new ones that have opened or are late.
     pub(super) fn note_wanted_links(&mut self, cx: &Context<'_>) {
         let Some(tree) = &self.tree else { return self.wanted.clear() };
-        let (needed, now_ms) = (self.view(cx).needed(tree), cx.now.mono_ms());
+        let needed = self.view(cx).needed(tree);
+        let now_ms = cx.now.mono_ms();
         self.wanted.retain(|node, _| needed.contains(node));
         for node in needed {
             let is_open = self.view(cx).link_liveness(&node) == Liveness::Alive;

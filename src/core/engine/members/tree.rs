@@ -176,7 +176,8 @@ mod tests {
         origin: NodeId,
         down: &BTreeSet<NodeId>,
     ) -> (BTreeMap<NodeId, usize>, usize) {
-        let (mut copies, mut hops_max) = (BTreeMap::new(), 0);
+        let mut copies = BTreeMap::new();
+        let mut hops_max = 0;
         let mut under_way: VecDeque<(Option<NodeId>, NodeId, usize)> = [(None, origin, 0)].into();
         while let Some((from, at, hops)) = under_way.pop_front() {
             if down.contains(&at) {

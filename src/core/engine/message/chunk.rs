@@ -95,7 +95,8 @@ pub fn read_cells<'a>(
     bytes: &'a [u8],
     names: impl Naming + Copy,
 ) -> impl Iterator<Item = Result<(&'a str, StagedCell<'a>), DecodeError>> {
-    let (mut reader, mut document) = (Reader::new(bytes), "");
+    let mut reader = Reader::new(bytes);
+    let mut document = "";
     std::iter::from_fn(move || {
         if reader.is_empty() {
             return None;
@@ -114,7 +115,8 @@ fn read_cell<'a>(r: &mut Reader<'a>, last: &mut &'a str, names: impl Naming) -> 
     let mut entries = Vec::with_capacity(count);
     for _ in 0..count {
         let kind = r.u8()?;
-        let (slot, seq) = (names.read(r)?, r.varint()?);
+        let slot = names.read(r)?;
+        let seq = r.varint()?;
         if seq == 0 || seq > Dot::SEQ_MAX {
             return Err(DecodeError::Bounds("a dot"));
         }

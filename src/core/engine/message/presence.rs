@@ -145,7 +145,8 @@ impl HostMetrics {
     }
 
     pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let (node, age_ms) = (NodeId(r.array()?), r.varint()?);
+        let node = NodeId(r.array()?);
+        let age_ms = r.varint()?;
         let length = read_size(r, HOST_METRICS_BYTES_MAX)?;
         Ok(Self { node, age_ms, values: r.raw(length)?.into() })
     }

@@ -53,7 +53,9 @@ impl CommitTimer {
     /// True if a commit should start as soon as the disk is ready.
     pub(in crate::engine) fn is_due(&mut self, now: Now) -> bool {
         if self.due_us() <= now.mono_us {
-            (self.is_touched, self.lazy_due_us, self.votes_due_us) = (true, None, None);
+            self.is_touched = true;
+            self.lazy_due_us = None;
+            self.votes_due_us = None;
         }
         self.is_touched
     }

@@ -57,7 +57,8 @@ impl Cuts {
         let rest = (Bound::Excluded(&*comparison.after), Bound::Unbounded);
         let sides = self.back.values().flat_map(|back| [(&back.changed.here, true), (&back.changed.there, false)]);
         let mut sets = Vec::from_iter(sides.map(|(names, is_here)| (names.range::<str, _>(rest).peekable(), is_here)));
-        let (mut collection, mut is_work) = ("", false);
+        let mut collection = "";
+        let mut is_work = false;
         while budget.is_left() {
             let Some(name) = sets.iter_mut().filter_map(|(names, _)| names.peek().copied()).min() else {
                 comparison.is_done = true;
@@ -65,7 +66,8 @@ impl Cuts {
             };
             count_visits(1);
             budget.spend(sets.len());
-            let (mut is_here, mut is_there) = (false, false);
+            let mut is_here = false;
+            let mut is_there = false;
             for (names, is_of_here) in &mut sets {
                 *(if *is_of_here { &mut is_here } else { &mut is_there }) |= names.next_if_eq(&name).is_some();
             }

@@ -188,7 +188,9 @@ impl Cuts {
     pub(super) fn lose(&mut self, node: NodeId, mut away: Away) {
         if let Some(back) = self.back.remove(&node) {
             away.was_cut_before = back.was_cut_before || !(back.restarted || back.kept_link);
-            (away.since_ms, away.changed, away.is_confirmed) = (back.since_ms, back.changed, true);
+            away.since_ms = back.since_ms;
+            away.changed = back.changed;
+            away.is_confirmed = true;
             self.comparison = None;
         }
         self.away.entry(node).or_insert(away);
@@ -254,7 +256,8 @@ mod tests {
     const NODE: NodeId = NodeId([1; 32]);
 
     fn back(since_ms: u64, until_ms: u64) -> Back {
-        let (low, high) = (Clock::new(), Clock::new());
+        let low = Clock::new();
+        let high = Clock::new();
         let changed = Changed::default();
         Back {
             since_ms,

@@ -54,7 +54,8 @@ impl Cuts {
         for peer in cx.membership.wanted_links().into_iter().filter(is_quiet) {
             self.on_lost(peer, cx);
             if let Some(away) = self.away.get_mut(&peer) {
-                (away.since_ms, away.is_confirmed) = (away.since_ms.min(since_ms), true);
+                away.since_ms = away.since_ms.min(since_ms);
+                away.is_confirmed = true;
             }
         }
     }
@@ -103,7 +104,8 @@ impl Cuts {
         let Some(Away { since_ms, was_cut_before, changed, .. }) = self.away.remove(&peer) else { return };
         let walk = cx.documents.state.walk(&lacked, cx.documents.state.clock());
         self.searches.push_back(Search { node: peer, is_here: true, walk });
-        let (until_ms, kept_link) = (cx.now.mono_ms(), !contact);
+        let until_ms = cx.now.mono_ms();
+        let kept_link = !contact;
         let back = Back {
             since_ms,
             until_ms,
@@ -132,7 +134,8 @@ impl Cuts {
         let is_overdue = self.is_overdue(cx.now.mono_ms());
         for (node, back) in self.back.iter_mut().filter(|(_, back)| !back.has_arrived) {
             let is_whole = cx.documents.state.clock().covers_all(&back.high);
-            (back.has_arrived, back.is_overdue) = (is_whole || is_overdue, !is_whole && is_overdue);
+            back.has_arrived = is_whole || is_overdue;
+            back.is_overdue = !is_whole && is_overdue;
             if back.has_arrived && !cx.documents.config.planted(Mutant::OtherSideForgotten) {
                 let walk = cx.documents.state.walk(&back.low, &back.high);
                 self.searches.push_back(Search { node: *node, is_here: false, walk });

@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn ids_are_in_order_of_time_and_name_their_writer() {
-        let (one, other) = (NodeId([1; 32]), NodeId([2; 32]));
+        let one = NodeId([1; 32]);
+        let other = NodeId([2; 32]);
         assert!(id(999, &one) < id(1_700_000_000_000, &other));
         let name = format!("{COLLECTION}/{}", id(5, &one));
         assert!(is_of(&name, &one) && !is_of(&name, &other));

@@ -34,7 +34,8 @@ fn each_node_reports_the_lost_members_and_the_changes_of_both_sides() {
         world.put(0, name, json!({ "stage": "new" }));
     }
     world.settle();
-    let (left, right) = ([0, 1], [2, 3, 4]);
+    let left = [0, 1];
+    let right = [2, 3, 4];
     world.partition(&left, &right);
     world.set(0, "tasks/1", "stage", "left");
     world.set(3, "tasks/1", "stage", "right");

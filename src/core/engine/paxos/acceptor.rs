@@ -183,7 +183,8 @@ mod tests {
     #[test]
     fn a_voter_keeps_its_promise_and_reports_its_accepted_value() {
         let mut acceptor = Acceptor::default();
-        let (first, second) = (ballot(1, 1), ballot(1, 2));
+        let first = ballot(1, 1);
+        let second = ballot(1, 2);
         assert_eq!(acceptor.answer(1, "r", &Question::Prepare { ballot: first }), Answer::Promised { accepted: None });
         assert_eq!(acceptor.answer(1, "r", &accept(first, 7)), Answer::Accepted);
         // When the voter accepted the value, it also promised the next ballot of this proposer.
@@ -201,7 +202,8 @@ mod tests {
     #[test]
     fn a_repeated_question_gets_the_same_answer() {
         let mut acceptor = Acceptor::default();
-        let (prepare, accept) = (Question::Prepare { ballot: ballot(1, 1) }, accept(ballot(1, 1), 7));
+        let prepare = Question::Prepare { ballot: ballot(1, 1) };
+        let accept = accept(ballot(1, 1), 7);
         assert_eq!(acceptor.answer(1, "r", &prepare), acceptor.answer(1, "r", &prepare));
         assert_eq!(acceptor.answer(1, "r", &accept), Answer::Accepted);
         let before = acceptor.clone();

@@ -248,7 +248,8 @@ mod tests {
         let taken = FieldsChange { take: Some(acquire(1)), ..set(1, "a") };
         assert_eq!(guard.ask(&taken), FieldsOutcome::Done);
         let renewal = |guard: &Guard| guard.lock.held.as_ref().map(|held| held.renewal);
-        let (before, version) = (renewal(&guard), guard.fields.version);
+        let before = renewal(&guard);
+        let version = guard.fields.version;
         assert_eq!(guard.ask(&taken), FieldsOutcome::Done);
         assert!(renewal(&guard) > before, "the holder and the watchers restart their count");
         assert_eq!((guard.lock.token, guard.fields.version), (1, version));

@@ -186,7 +186,8 @@ impl Lock {
         if let Some(held) = self.held.as_mut().filter(|held| held.is_of(waiter)) {
             // The request was repeated, or the lock was passed to this waiter. The holder restarts its lease, so the
             // watchers must restart their timers.
-            (held.unclaimed, held.renewal) = (false, held.renewal + 1);
+            held.unclaimed = false;
+            held.renewal = held.renewal + 1;
             return LockVerdict::Granted(self.clone());
         }
         if self.held.is_none() {
@@ -237,7 +238,8 @@ impl LockChange {
             Self::Acquire { waiter, waits, expired } => lock.acquire(waiter, *waits, *expired),
             Self::Renew { token } if is_current(lock, *token) => {
                 if let Some(held) = &mut lock.held {
-                    (held.renewal, held.unclaimed) = (held.renewal + 1, false);
+                    held.renewal = held.renewal + 1;
+                    held.unclaimed = false;
                 }
                 LockVerdict::Is(lock.clone())
             }

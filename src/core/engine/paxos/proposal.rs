@@ -141,7 +141,8 @@ impl<C: Change> Proposal<C> {
                     return Step::Wait;
                 }
                 let Some(verdict) = verdict.take() else { return Step::Wait };
-                let (ballot, version) = (self.ballot.next(), self.voters.version);
+                let ballot = self.ballot.next();
+                let version = self.voters.version;
                 Step::Decided { verdict, promise: Promise { ballot, value: Some(value.clone()), version } }
             }
             (Answer::Refused { promised }, _) => {

@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_recovery_gives_higher_tokens_than_the_one_before() {
-        let (backup, now_ms) = (Voters::founded_by(voter(1)), 1_800_000_000_000);
+        let backup = Voters::founded_by(voter(1));
+        let now_ms = 1_800_000_000_000;
         let first = Voters::recovered_by(voter(1), Some(&backup), now_ms);
         let from_same_backup = Voters::recovered_by(voter(1), Some(&backup), now_ms + 1_000);
         assert!(from_same_backup.floor() >= first.floor() + EPOCH);

@@ -154,7 +154,8 @@ impl Replica {
                 }
             }
             BallotMessage::Nominated { conflict, store, value } => {
-                let (nomination, id) = ((Voter { node: peer, store }, value), self.consensus.next_ask());
+                let nomination = (Voter { node: peer, store }, value);
+                let id = self.consensus.next_ask();
                 let Some(voters) = self.consensus.voters() else { return };
                 let Some(change) = self.votes.on_nominated(&conflict, nomination, voters, id) else { return };
                 let note = format!("{}/{conflict}", escalation::COLLECTION);
@@ -165,7 +166,8 @@ impl Replica {
     }
 
     fn nominate(&mut self, leader: NodeId, conflict: String, now: Now) {
-        let (store, value) = (self.consensus.store(), nominee(&conflict, self.documents()));
+        let store = self.consensus.store();
+        let value = nominee(&conflict, self.documents());
         let nominated = BallotMessage::Nominated { conflict, store, value };
         self.drive(now, |consensus, cx| consensus.say(leader, nominated, cx));
     }

@@ -65,10 +65,14 @@ impl Replica {
         self.membership.take_rows(&mut rows);
         self.inheritance.take_rows(&mut rows);
         let answers = self.consensus.take_rows(&mut rows);
-        let (cluster, votes) = (self.membership.chosen_cluster().is_some(), self.consensus.written_votes());
+        let cluster = self.membership.chosen_cluster().is_some();
+        let votes = self.consensus.written_votes();
         let waiting = Waiting { cluster, audit: self.audit.head(), answers, votes };
-        let (membership, config, own) = (&self.membership, &self.config, &self.own);
-        let (electorate, peers) = (self.consensus.electorate(), &self.peers);
+        let membership = &self.membership;
+        let config = &self.config;
+        let own = &self.own;
+        let electorate = self.consensus.electorate();
+        let peers = &self.peers;
         let stable = |durable: &Clock, state: &State| {
             MembershipView { membership, config, own, state, electorate, durable, peers }.stable()
         };

@@ -388,7 +388,8 @@ impl Replica {
 
     /// After new marks, frees what the parts have kept about the forgotten nodes.
     fn free_forgotten(&mut self, now: Now) {
-        let (members, table) = (self.membership.members(), self.state.replica_table());
+        let members = self.membership.members();
+        let table = self.state.replica_table();
         let forgotten = members.marks().by_node().len();
         if std::mem::replace(&mut self.freed_members, forgotten) != forgotten {
             self.arrivals.end(|slot| members.is_forgotten(&table.id(slot).node));

@@ -67,14 +67,16 @@ impl Replica {
             |id| self.state.replica_table().slot(&id).is_some_and(|slot| self.fences.bars(slot, u64::MAX).is_some());
         let trusted =
             self.peers.iter().filter(|(_, peer)| peer.established().is_some() && !peer.replica.is_some_and(is_fenced));
-        let (peers, repaired) = (trusted.map(|(node, _)| *node).collect(), self.out.statistics.entries_mended);
+        let peers = trusted.map(|(node, _)| *node).collect();
+        let repaired = self.out.statistics.entries_mended;
         Surroundings { live: self.live(), peers, wall_ms: now.wall_ms, mono_ms: now.mono_ms(), repaired }
     }
 
     /// The present state, as a base of the archive.
     pub fn base_snapshot(&self) -> Deferred<Snapshot> {
         let live = Live { clock: self.state.clock().clone(), ..self.live() };
-        let (documents, latest) = (self.state.snapshot(), self.state.latest());
+        let documents = self.state.snapshot();
+        let latest = self.state.latest();
         Deferred::new(move || Snapshot { live, documents: documents.finish(), latest })
     }
 

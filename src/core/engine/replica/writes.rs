@@ -146,7 +146,8 @@ impl Replica {
 
     /// For each counter of a document, the ops that fold the shares of forgotten nodes. [`Final`] explains the arguments.
     pub fn plan_folds(&self, name: &str, last: u64, settled: &Clock) -> Vec<Vec<PlannedOp>> {
-        let (schema, marks) = (self.schemas.of(collection_of(name)).0, self.members().marks().by_node());
+        let schema = self.schemas.of(collection_of(name)).0;
+        let marks = self.members().marks().by_node();
         let plan = |document| plan_folds(document, schema, self.state.replica_table(), Final { marks, last, settled });
         self.state.document(name).map(plan).unwrap_or_default()
     }

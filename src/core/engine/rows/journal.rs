@@ -60,7 +60,10 @@ impl<'a> Change<'a> {
                 batch: PortableBatch::new(r.varint()?, r.varint()?, r.array()?, r.slice()?)?,
             },
             3 => {
-                let (document, key, dropped, added) = (r.str()?, r.slice()?, r.slice()?, r.slice()?);
+                let document = r.str()?;
+                let key = r.slice()?;
+                let dropped = r.slice()?;
+                let added = r.slice()?;
                 check_name(document)?;
                 if CellKey::decode(key).is_none() || !entries_are_whole(added) {
                     return Err(DecodeError::Bounds("a cell"));
@@ -125,7 +128,8 @@ impl<'a> Change<'a> {
 }
 
 fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, DecodeError> {
-    let (slot, seq) = (reader.varint()?, reader.varint()?);
+    let slot = reader.varint()?;
+    let seq = reader.varint()?;
     let fits = slot <= u64::from(Slot::MAX) && seq <= Dot::SEQ_MAX;
     fits.then(|| Dot::new(Slot(slot as u32), seq)).ok_or(DecodeError::Bounds("a dot"))
 }
@@ -140,7 +144,8 @@ fn encode_clock(clock: &Clock) -> Vec<u8> {
 }
 
 fn decode_clock(bytes: &[u8]) -> Result<Clock, DecodeError> {
-    let (mut reader, mut clock) = (Reader::new(bytes), Clock::new());
+    let mut reader = Reader::new(bytes);
+    let mut clock = Clock::new();
     while !reader.is_empty() {
         let dot = read_dot(&mut reader)?;
         clock.set(dot.slot(), dot.seq());

@@ -54,7 +54,9 @@ impl Header {
 
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
-        let (store, acceptor, first) = (reader.array()?, reader.array()?, reader.u64()?);
+        let store = reader.array()?;
+        let acceptor = reader.array()?;
+        let first = reader.u64()?;
         let cluster = if reader.is_empty() { None } else { Some(ClusterId(reader.array()?)) };
         reader.finish()?;
         Ok(Self { store, acceptor, first, cluster })
@@ -139,7 +141,9 @@ impl<'a> Sector<'a> {
         }
         let number = reader.u64().ok()?;
         let mut word = || reader.array().ok().map(u32::from_le_bytes);
-        let (hash, len, index) = (word()?, word()? as usize, word()? as usize);
+        let hash = word()?;
+        let len = word()? as usize;
+        let index = word()? as usize;
         Some(Self { number, hash, len, index, data: reader.rest() })
     }
 
@@ -216,7 +220,9 @@ impl<'a> Contents<'a> {
     /// Like [`Contents::read`], for a log that may be encrypted.
     pub fn read_with(first: u64, file: &'a [u8], cipher: Option<&dyn RecordCipher>) -> Self {
         let mut contents = Self::default();
-        let (mut at, mut expected, mut searched) = (0, first, 0);
+        let mut at = 0;
+        let mut expected = first;
+        let mut searched = 0;
         while at < file.len() {
             let start = at;
             at = file.len().min(at + SECTOR_BYTES);
@@ -321,7 +327,8 @@ mod tests {
     #[test]
     fn a_torn_write_is_ignored_whichever_sectors_it_lacks() {
         for (earlier, filler) in [(&[][..], 0), (&[10], 0), (&[10], 0xa5)] {
-            let (start, whole) = (file(earlier).len(), file(&[earlier, &[2_000]].concat()));
+            let start = file(earlier).len();
+            let whole = file(&[earlier, &[2_000]].concat());
             for missing in 1..1 << ((whole.len() - start) / SECTOR_BYTES) {
                 let mut torn = whole.clone();
                 let sectors = torn[start..].chunks_mut(SECTOR_BYTES).enumerate();

@@ -70,7 +70,8 @@ impl State {
     /// are the ends of the peer's chains, and no op of the peer is stamped after `latest`.
     pub(in crate::engine) fn join_clock(&mut self, theirs: &Clock, heads: &[ClockEntry], latest: HybridTime) {
         for entry in heads.iter().filter(|entry| theirs.get(entry.slot) > self.rows.clock.get(entry.slot)) {
-            let (last, head) = (Dot::new(entry.slot, theirs.get(entry.slot)), (entry.head_seq, entry.head));
+            let last = Dot::new(entry.slot, theirs.get(entry.slot));
+            let head = (entry.head_seq, entry.head);
             self.rows.heads[entry.slot.index()] = head;
             self.latest = self.latest.max(latest);
             self.journal.push(&Change::Joined { last, head, latest });

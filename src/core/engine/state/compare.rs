@@ -209,7 +209,8 @@ pub(in crate::engine) fn rot(
     keep: impl Fn(EntryRef<'_>, &mut Vec<u8>),
 ) {
     let cell = state.document(document).unwrap().cells_of(field).next().unwrap();
-    let (key, packed) = (cell.key.to_vec(), cell.packed.to_vec());
+    let key = cell.key.to_vec();
+    let packed = cell.packed.to_vec();
     let at = state.find(document).unwrap();
     state.change_cell(at, &key, |_, _| {});
     state.change_cell(at, &key, |_, new| {

@@ -31,7 +31,8 @@ impl NewSibling {
             return Vec::new();
         }
         let siblings = cell.entries().filter_map(|entry| {
-            let (document, key) = (document.clone(), cell.key.into());
+            let document = document.clone();
+            let key = cell.key.into();
             Some(Self { document, key, dot: entry.dot, at: entry.at, value: entry.value?.to_vec() })
         });
         siblings.collect()
@@ -81,7 +82,8 @@ impl State {
             let is_noted = |dot: Dot| had && old.entries().any(|entry| entry.dot == dot);
             let siblings = new.entries().filter(|entry| !is_noted(entry.dot)).filter_map(|entry| {
                 let value = entry.value?.to_vec();
-                let (document, key) = (stored.name.clone(), new.key.into());
+                let document = stored.name.clone();
+                let key = new.key.into();
                 Some(NewSibling { document, key, dot: entry.dot, at: entry.at, value })
             });
             self.feed.entry(&stored.name, at).competition.get_or_insert_default().siblings.extend(siblings);

@@ -89,7 +89,8 @@ impl Feed {
         let end = self.end();
         self.changes.extract_if(self.retained.., |change| !is_needed(change)).for_each(drop);
         self.retained = self.changes.len();
-        (self.start, self.read) = (end - self.retained as u64, end);
+        self.start = end - self.retained as u64;
+        self.read = end;
     }
 
     /// The entry for a change of this document.
@@ -122,8 +123,10 @@ mod tests {
 
     #[test]
     fn each_reader_gets_each_change_whatever_the_others_have_read() {
-        let (mut feed, [a, b]) = (Feed::default(), ["c/a", "c/b"].map(Arc::<str>::from));
-        let (mut quick, mut slow) = (0, 0);
+        let mut feed = Feed::default();
+        let [a, b] = ["c/a", "c/b"].map(Arc::<str>::from);
+        let mut quick = 0;
+        let mut slow = 0;
         for name in [&a, &a, &b] {
             feed.entry(name, 0);
         }

@@ -44,7 +44,10 @@ impl State {
 
     /// Like [`State::raise_floor`], but stops below `goal` after about `most` documents.
     pub(in crate::engine) fn raise_floor_towards(&mut self, goal: &Clock, most: usize) {
-        let (mut step, mut documents, mut tombstones, mut further_pages) = (Clock::new(), BTreeSet::new(), 0, 0);
+        let mut step = Clock::new();
+        let mut documents = BTreeSet::new();
+        let mut tombstones = 0;
+        let mut further_pages = 0;
         'slots: for (slot, seq) in goal.above(&self.floor) {
             for (dot, at) in self.tombstones_up_to(slot, seq) {
                 if !documents.contains(&at) {
@@ -82,7 +85,8 @@ impl State {
 
     /// The tombstones of a replica between the floor and `seq`, each with the number of its document.
     fn tombstones_up_to(&self, slot: Slot, seq: u64) -> impl Iterator<Item = (Dot, u32)> {
-        let (low, high) = (self.floor.get(slot).min(Dot::SEQ_MAX), seq.min(Dot::SEQ_MAX));
+        let low = self.floor.get(slot).min(Dot::SEQ_MAX);
+        let high = seq.min(Dot::SEQ_MAX);
         let tombstones = self.removals.range(Dot::new(slot, low)..=Dot::new(slot, high));
         tombstones.filter(move |(dot, _)| dot.seq() > low).map(|(dot, at)| (*dot, *at))
     }

@@ -94,12 +94,14 @@ impl Postings {
                 && let Some(longer) = last.extended(seq, document)
             {
                 self.dead_runs -= usize::from(last.is_dead());
-                (*last, block.last) = (longer, seq);
+                *last = longer;
+                block.last = seq;
                 return;
             }
             if runs.len() < BLOCK_RUNS {
                 runs.push(Run::new(seq, document, true));
-                (self.runs, block.last) = (self.runs + 1, seq);
+                self.runs = self.runs + 1;
+                block.last = seq;
                 return;
             }
         }
@@ -116,7 +118,8 @@ impl Postings {
     fn insert(&mut self, seq: u64, document: u32) {
         let Some((block, at)) = self.seek(seq) else { return self.push(seq, document) };
         let runs = Arc::make_mut(&mut self.blocks[block].runs);
-        let (run, new) = (runs[at], Run::new(seq, document, true));
+        let run = runs[at];
+        let new = Run::new(seq, document, true);
         if seq < run.first() {
             runs.insert(at, new);
             self.runs += 1;
@@ -159,7 +162,8 @@ impl Postings {
         count_visits(old.len());
         let mut kept = Vec::from_iter(old.iter().copied().filter(|run| !run.is_dead()));
         let dropped = old.len() - kept.len();
-        (self.runs, self.dead_runs) = (self.runs - dropped, self.dead_runs - dropped);
+        self.runs = self.runs - dropped;
+        self.dead_runs = self.dead_runs - dropped;
         let before = at.checked_sub(1).filter(|before| self.blocks[*before].runs.len() + kept.len() <= BLOCK_RUNS);
         if let Some(before) = before {
             kept.splice(..0, self.blocks[before].runs.iter().copied());
@@ -293,8 +297,10 @@ mod tests {
 
     #[test]
     fn compaction_keeps_each_live_dot_and_bounds_the_dead_ones() {
-        let (mut index, mut live) = (DotIndex::default(), Vec::new());
-        let (dot, clock) = (|seq| Dot::new(Slot(0), seq), |seq| [(Slot(0), seq)].into_iter().collect::<Clock>());
+        let mut index = DotIndex::default();
+        let mut live = Vec::new();
+        let dot = |seq| Dot::new(Slot(0), seq);
+        let clock = |seq| [(Slot(0), seq)].into_iter().collect::<Clock>();
         for seq in 1..30_000_u64 {
             let random = xxhash_rust::xxh3::xxh3_64(&seq.to_le_bytes()) as usize;
             // Some documents get more consecutive dots than a run holds.
@@ -316,7 +322,8 @@ mod tests {
         for (seq, document) in &live {
             assert_eq!(index.documents_between(&clock(seq - 1), &clock(*seq)), [*document], "seq {seq}");
         }
-        let (runs, postings) = (runs_of(&index), &index.postings[0]);
+        let runs = runs_of(&index);
+        let postings = &index.postings[0];
         let dead = runs.iter().filter(|run| run.is_dead()).count();
         assert_eq!((postings.runs, postings.dead_runs, postings.live), (runs.len(), dead, live.len()));
         assert!(runs.len() < 3 * live.len() + SLACK, "{} runs", runs.len());
@@ -328,7 +335,9 @@ mod tests {
             pushes in prop::collection::vec((0u64..4, 0u32..2), 0..20),
             inserts in prop::collection::vec((1u64..24, 0u32..4), 0..4),
         ) {
-            let (mut index, mut model, mut seq) = (DotIndex::default(), BTreeMap::new(), 0);
+            let mut index = DotIndex::default();
+            let mut model = BTreeMap::new();
+            let mut seq = 0;
             for (gap, document) in pushes {
                 seq += 1 + gap / 3;
                 index.push(Dot::new(Slot(0), seq), document);

@@ -46,12 +46,14 @@ impl State {
     /// into an empty buffer.
     pub(super) fn change_cell(&mut self, at: u32, key: &[u8], change: impl FnOnce(&[u8], &mut Vec<u8>)) {
         self.edit_cell(at, key, change);
-        let (old, new) = (&self.scratch_old, &self.scratch);
+        let old = &self.scratch_old;
+        let new = &self.scratch;
         if !self.journal.is_recording() || old == new {
             return;
         }
         let by_dot = |packed| CellRef { key, packed }.entries().map(|entry| (entry.dot, entry));
-        let (mut dropped, mut added) = (Vec::new(), Vec::with_capacity(new.len()));
+        let mut dropped = Vec::new();
+        let mut added = Vec::with_capacity(new.len());
         for pair in paired(by_dot(old), by_dot(new)) {
             match pair {
                 (Some(old), None) => dropped.extend(old.dot.0.to_le_bytes()),
@@ -94,7 +96,8 @@ pub(super) fn paired<A, B>(
     a: impl Iterator<Item = (Dot, A)>,
     b: impl Iterator<Item = (Dot, B)>,
 ) -> impl Iterator<Item = (Option<A>, Option<B>)> {
-    let (mut a, mut b) = (a.peekable(), b.peekable());
+    let mut a = a.peekable();
+    let mut b = b.peekable();
     std::iter::from_fn(move || {
         let order = match (a.peek(), b.peek()) {
             (Some((a, _)), Some((b, _))) => a.cmp(b),
@@ -102,7 +105,8 @@ pub(super) fn paired<A, B>(
             (None, Some(_)) => Ordering::Greater,
             (None, None) => return None,
         };
-        let (a, b) = (a.next_if(|_| order.is_le()), b.next_if(|_| order.is_ge()));
+        let a = a.next_if(|_| order.is_le());
+        let b = b.next_if(|_| order.is_ge());
         Some((a.map(|(_, item)| item), b.map(|(_, item)| item)))
     })
 }

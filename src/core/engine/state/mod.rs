@@ -312,7 +312,8 @@ impl State {
     /// Takes a document from the store, and derives all other data from its cells. The name must be new. No search
     /// finds the document before [`State::finish_load`], which lists all names at once.
     pub(super) fn adopt(&mut self, name: Arc<str>, document: Document) {
-        let (at, hash) = (self.stored.grow(), fingerprint::document_hash(&name));
+        let at = self.stored.grow();
+        let hash = fingerprint::document_hash(&name);
         self.content_bytes += name.len();
         self.stored[at as usize] = Stored { name, hash, ..Stored::default() };
         let empty = Document::default();
@@ -340,7 +341,8 @@ impl State {
 
     /// Replaces the entries of a cell. `change` gets the old entries, and writes the new ones into an empty buffer.
     fn edit_cell(&mut self, at: u32, key: &[u8], change: impl FnOnce(&[u8], &mut Vec<u8>)) {
-        let (mut old, mut new) = (std::mem::take(&mut self.scratch_old), std::mem::take(&mut self.scratch));
+        let mut old = std::mem::take(&mut self.scratch_old);
+        let mut new = std::mem::take(&mut self.scratch);
         old.clear();
         new.clear();
         let document = &self.stored[at as usize].document;
@@ -358,7 +360,8 @@ impl State {
             }
             self.queue_for_detection(at);
         }
-        (self.scratch_old, self.scratch) = (old, new);
+        self.scratch_old = old;
+        self.scratch = new;
     }
 
     fn put_cell(&mut self, at: u32, position: CellPosition, key: &[u8], packed: &[u8]) {
@@ -375,7 +378,8 @@ impl State {
         let is_news = self.note_change(at, key);
         let stored = &mut self.stored[at as usize];
         let change = self.feed.entry(&stored.name, at);
-        (change.is_news, change.has_new_values) = (change.is_news || is_news, true);
+        change.is_news = change.is_news || is_news;
+        change.has_new_values = true;
         change.pages_since.get_or_insert(stored.changed_at);
         stored.changed_at = self.feed.end();
     }
@@ -389,9 +393,11 @@ impl State {
     /// of dots. Returns whether the cell gained its first value.
     fn account(&mut self, at: u32, key: &[u8], old: &[u8], new: &[u8]) -> bool {
         let cell_hash = fingerprint::cell_hash(self.stored[at as usize].hash, key);
-        let (old, new) = (CellRef { key, packed: old }, CellRef { key, packed: new });
+        let old = CellRef { key, packed: old };
+        let new = CellRef { key, packed: new };
         // The number of entries with a value, before and after the change.
-        let (mut had, mut has) = (0u32, 0u32);
+        let mut had = 0u32;
+        let mut has = 0u32;
         let mut has_new_value = false;
         for pair in paired(old.entries().map(|entry| (entry.dot, entry)), new.entries().map(|entry| (entry.dot, entry)))
         {
@@ -467,7 +473,8 @@ impl State {
         if let Some(at) = self.find(name) {
             return at;
         }
-        let (name, hash): (Arc<str>, _) = (name.into(), fingerprint::document_hash(name));
+        let hash = fingerprint::document_hash(name);
+        let name: Arc<str> = name.into();
         let at = self.free.pop().unwrap_or_else(|| self.stored.grow());
         self.stored[at as usize] = Stored { name: name.clone(), hash, ..Stored::default() };
         self.by_name.insert(at, &self.stored);

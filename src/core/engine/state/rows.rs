@@ -78,7 +78,8 @@ impl State {
         flush.pages.reserve_exact(self.dirty.pages.len());
         for dirty in std::mem::take(&mut self.dirty.pages).chunk_by(|a, b| a.0 == b.0) {
             // Visit the pages once. A search for each id would take quadratic time in a large set.
-            let (at, stored) = (dirty[0].0, self.stored(dirty[0].0));
+            let at = dirty[0].0;
+            let stored = self.stored(dirty[0].0);
             for page in stored.document.pages().iter().filter(|page| dirty.binary_search(&(at, page.id)).is_ok()) {
                 flush.pages.push((stored.name.clone(), page.clone()));
             }
@@ -119,7 +120,9 @@ impl State {
         let slot = key.strip_prefix(b"replica/").and_then(|slot| slot.try_into().ok());
         let slot = Slot(u32::from_be_bytes(slot.ok_or(DecodeError::Bounds("a meta key"))?));
         let id = ReplicaId::from_bytes(&reader.array()?);
-        let (seq, head_seq, head) = (reader.u64()?, reader.u64()?, reader.array()?);
+        let seq = reader.u64()?;
+        let head_seq = reader.u64()?;
+        let head = reader.array()?;
         // Rows are in order of slots, so each replica gets its old slot again.
         if self.intern(id) != Some(slot) || seq > Dot::SEQ_MAX {
             return Err(DecodeError::Bounds("a replica's row"));
@@ -146,7 +149,8 @@ impl State {
     }
 
     fn replica_row(&self, slot: Slot) -> Vec<u8> {
-        let (mut writer, (head_seq, head)) = (Writer::new(), self.head(slot));
+        let mut writer = Writer::new();
+        let (head_seq, head) = self.head(slot);
         writer.raw(&self.replica_table.id(slot).to_bytes());
         writer.u64(self.clock().get(slot));
         writer.u64(head_seq);

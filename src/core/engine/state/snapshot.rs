@@ -74,7 +74,8 @@ impl State {
         position: u64,
         gone: impl Iterator<Item = &'a Arc<str>>,
     ) -> Deferred<Vec<Named>> {
-        let (table, gone) = (self.stored.clone(), Vec::from_iter(gone.map(|name| (name.clone(), Document::default()))));
+        let table = self.stored.clone();
+        let gone = Vec::from_iter(gone.map(|name| (name.clone(), Document::default())));
         Deferred::new(move || {
             let changed = table.iter().filter(|stored| stored.changed_at > position).filter_map(Stored::share);
             let documents = changed.chain(gone).collect();
@@ -105,7 +106,8 @@ impl Listing {
 
     /// The next documents. The group can be empty although more documents follow.
     pub fn next_group(&mut self, budget: &mut Budget) -> Vec<Named> {
-        let (mut group, mut cost) = (Vec::new(), 0);
+        let mut group = Vec::new();
+        let mut cost = 0;
         while budget.is_left() && cost < GROUP_COST {
             let Some((at, is_new)) = self.numbers.next() else {
                 self.table.release(budget);
@@ -126,7 +128,8 @@ impl Numbers {
         match self {
             Self::All(numbers) => numbers.next().map(|at| (at, true)),
             Self::Walked { walk, seen } => walk.next().map(|at| {
-                let (word, bit) = (seen.entry(at / 64).or_default(), 1 << (at % 64));
+                let word = seen.entry(at / 64).or_default();
+                let bit = 1 << (at % 64);
                 (at, std::mem::replace(word, *word | bit) & bit == 0)
             }),
         }

@@ -168,7 +168,8 @@ mod tests {
     #[test]
     fn names_that_were_listed_at_once_are_found_after_later_splits() {
         let add = |table: &mut Table| {
-            let (name, at) = (format!("notes/{}", table.len()), table.grow());
+            let name = format!("notes/{}", table.len());
+            let at = table.grow();
             table[at as usize] = Stored { hash: document_hash(&name), name: name.into(), ..Stored::default() };
             at
         };

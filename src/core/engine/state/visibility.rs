@@ -36,7 +36,8 @@ impl State {
     /// Call this after the cell `key` has changed. Returns false if readers see no change. So watches report the
     /// deletion of a document only once.
     pub(super) fn note_change(&mut self, at: u32, key: &[u8]) -> bool {
-        let (was_visible, is_record) = (self.stored[at as usize].visible, is_removed_shares(key));
+        let was_visible = self.stored[at as usize].visible;
+        let is_record = is_removed_shares(key);
         self.note_visibility(at, key);
         let stored = &self.stored[at as usize];
         let is_news = was_visible != stored.visible || was_visible && !is_record;
@@ -51,7 +52,8 @@ impl State {
             return;
         }
         let stored = &mut self.stored[at as usize];
-        let (visible, has_mark) = (exists(&stored.document), marks(&stored.document).next().is_some());
+        let visible = exists(&stored.document);
+        let has_mark = marks(&stored.document).next().is_some();
         if has_mark {
             self.marked.insert(stored.name.clone());
         } else if stored.is_expiring {

@@ -253,7 +253,8 @@ pub(super) fn on_check(peer: NodeId, session: u64, clock: &AskedClock, cx: &mut 
     let touched = touched_above(&meet, cx);
     let shard_digests = cx.state.shard_digests().into_iter().enumerate();
     let shard_digests = shard_digests.filter(|(shard, _)| !touched.contains(*shard)).map(|(_, sum)| sum).collect();
-    let (clock, floor) = (cx.state.clock().clone(), cx.state.floor().clone());
+    let clock = cx.state.clock().clone();
+    let floor = cx.state.floor().clone();
     cx.send(peer, &Message::ShardDigests { session, clock, floor, touched, shard_digests });
 }
 

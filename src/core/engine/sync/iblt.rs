@@ -124,7 +124,9 @@ impl Encoder {
     /// Does a slice of the work of the next [`Encoder::block`], which must have the same `count`. Returns true if no
     /// work is left.
     pub(super) fn prepare(&mut self, count: usize, budget: &mut Budget) -> bool {
-        let (start, end, (symbols, done)) = (self.made as u64, (self.made + count) as u64, &mut self.begun);
+        let start = self.made as u64;
+        let end = (self.made + count) as u64;
+        let (symbols, done) = &mut self.begun;
         symbols.resize(count, Symbol::default());
         while budget.is_left()
             && let Some(group) = self.groups.get_mut(*done)
@@ -220,7 +222,8 @@ impl Decoder {
             if !alone {
                 continue;
             }
-            let (item, side) = (symbol.items, symbol.count);
+            let item = symbol.items;
+            let side = symbol.count;
             // Valid symbols reveal each item only once, and never more items than there are symbols.
             if self.found.contains_key(&item) || self.found.len() >= self.symbols.len() {
                 return Err(Undecodable);
@@ -285,7 +288,8 @@ mod tests {
 
     /// Compares two sets. Returns their difference, and the size of the encoded symbols in bytes.
     fn compare(theirs: &[u64], ours: &[u64]) -> (Difference, usize) {
-        let (mut encoder, mut decoder) = (Encoder::new(theirs.iter().copied()), Decoder::new(ours.iter().copied()));
+        let mut encoder = Encoder::new(theirs.iter().copied());
+        let mut decoder = Decoder::new(ours.iter().copied());
         let mut bytes = 0;
         loop {
             let start = encoder.made();

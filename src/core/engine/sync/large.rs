@@ -152,7 +152,8 @@ impl Puller {
         if xxh3_128(bytes) != hash {
             return Err(DecodeError::Bounds("the hash of a cell"));
         }
-        let (mut r, mut slots) = (Reader::new(bytes), Vec::new());
+        let mut r = Reader::new(bytes);
+        let mut slots = Vec::new();
         for _ in 0..r.count(ReplicaId::LEN)? {
             let id = ReplicaId::from_bytes(&r.array()?);
             slots.push(cx.intern(id).ok_or(DecodeError::Bounds("the number of replicas"))?);

@@ -296,8 +296,12 @@ impl Puller {
     pub(super) fn on_chunk_staged(&mut self, left_bytes: u64, begun_bytes: usize, cx: &mut LinkContext<'_>) {
         let Some(pull) = &mut self.current else { return };
         pull.chunks += 1;
-        (pull.left_bytes, pull.begun_bytes, pull.touched_ms) = (Some(left_bytes), begun_bytes, cx.now.mono_ms());
-        let (peer, session, next) = (pull.peer, pull.session, pull.chunks);
+        pull.left_bytes = Some(left_bytes);
+        pull.begun_bytes = begun_bytes;
+        pull.touched_ms = cx.now.mono_ms();
+        let peer = pull.peer;
+        let session = pull.session;
+        let next = pull.chunks;
         let bytes = pull.staged.bytes() + pull.reused.bytes() + self.unfinished.bytes();
         let staged_bytes_max = cx.config.limits.staged_bytes;
         if bytes > staged_bytes_max {
@@ -342,7 +346,9 @@ impl Puller {
         let start = pull.start.as_ref()?;
         cx.links().flush_group();
         let staged = pull.staged.merge(pull.reused);
-        let (mut cells, bytes, compared) = (staged.len(), staged.bytes(), pull.compared.is_some());
+        let mut cells = staged.len();
+        let bytes = staged.bytes();
+        let compared = pull.compared.is_some();
         if start.complete || compared {
             self.lost_symbols = 0;
         }
@@ -370,7 +376,8 @@ impl Puller {
         cx.out.commit.touch();
         cx.out.statistics.cells_pulled += cells as u64;
         cx.out.statistics.bytes_pulled += bytes as u64;
-        let (complete, took_ms) = (start.complete || compared, cx.now.mono_ms().saturating_sub(pull.started_ms));
+        let complete = start.complete || compared;
+        let took_ms = cx.now.mono_ms().saturating_sub(pull.started_ms);
         let event = Event::CaughtUp { peer: pull.peer, cells, bytes, complete, took_ms };
         Some(Finished::CatchUp { has_data: pull.has_data, event: event.into() })
     }
@@ -383,7 +390,9 @@ fn is_barred(pull: &Pull, cx: &LinkContext<'_>) -> bool {
 
 /// Looks for ops that another process wrote with the identity of this node.
 fn look_for_twins(staged: &Staged, start: &Start, cx: &mut LinkContext<'_>) {
-    let (node, own, clock) = (cx.own.id.node, cx.own.slot, cx.state.clock());
+    let node = cx.own.id.node;
+    let own = cx.own.slot;
+    let clock = cx.state.clock();
     if !start.clock.above(clock).any(|(slot, _)| cx.state.replica_table().id(slot).node == node && slot != own) {
         return;
     }

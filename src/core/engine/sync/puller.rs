@@ -117,7 +117,8 @@ impl Puller {
         let Some(Pull { peer, aim: Aim::CatchUp, phase: Phase::Receiving(arrived), .. }) = self.current else {
             return false;
         };
-        let (trial_ms, rate) = (TRIAL_MS << self.slow.len().min(16), arrived.bytes_per_s(now.mono_ms()));
+        let trial_ms = TRIAL_MS << self.slow.len().min(16);
+        let rate = arrived.bytes_per_s(now.mono_ms());
         let gives_way = now.mono_ms() >= arrived.since_ms + trial_ms
             && rate < FAST_BYTES_PER_S
             && self.progress(now).is_some_and(|progress| progress.left_ms > Some(2 * trial_ms))
@@ -219,9 +220,11 @@ impl Puller {
     /// Ends the current session, and frees its cells. The link stays, because the peer has done nothing wrong.
     pub(super) fn on_pull_too_large(&mut self, peer: NodeId, bytes: u64, cx: &mut LinkContext<'_>) {
         self.abandon_pull(cx);
-        (self.kept, self.unfinished) = (Kept::default(), Unfinished::default());
+        self.kept = Kept::default();
+        self.unfinished = Unfinished::default();
         self.wanted.insert(peer);
-        (self.too_large_bytes, self.paused_until_ms) = (Some(bytes), cx.now.mono_ms() + TOO_LARGE_PAUSE_MS);
+        self.too_large_bytes = Some(bytes);
+        self.paused_until_ms = cx.now.mono_ms() + TOO_LARGE_PAUSE_MS;
     }
 
     /// Called when the peer ends a session. If the catch-up had started, this node asks again at once. If it had not

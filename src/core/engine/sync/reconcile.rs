@@ -95,7 +95,9 @@ impl Puller {
         let (Phase::Reconciling(own), Some((scope, _))) = (&mut pull.phase, &pull.compared) else { return };
         // This work is not the fault of the peer.
         pull.touched_ms = cx.now.mono_ms();
-        let (peer, session, budget) = (pull.peer, pull.session, &mut Budget::of_step(&cx.config.limits));
+        let peer = pull.peer;
+        let session = pull.session;
+        let budget = &mut Budget::of_step(&cx.config.limits);
         while !own.listing.is_done() {
             if !budget.is_left() {
                 return;
@@ -144,7 +146,8 @@ impl Puller {
             }
             Aim::Repair(shards, how) => {
                 // Try again with half of the shards. They hold about half of the difference.
-                let (how, shards): (Repair, Vec<usize>) = (*how, shards.iter().collect());
+                let how: Repair = *how;
+                let shards: Vec<usize> = shards.iter().collect();
                 self.abandon_pull(cx);
                 if shards.len() > 1 {
                     let half = shards.len() / 2;

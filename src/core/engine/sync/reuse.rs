@@ -79,7 +79,8 @@ impl Kept {
     pub fn offer(&mut self, cells: Staged, now: Now) {
         let is_old = now.mono_ms() >= self.since_ms + PROTECTED_MS;
         if cells.len() > 0 && (is_old || cells.bytes() >= self.cells.bytes()) {
-            (self.cells, self.since_ms) = (cells, now.mono_ms());
+            self.cells = cells;
+            self.since_ms = now.mono_ms();
         }
     }
 
@@ -91,7 +92,8 @@ impl Kept {
 
     /// False if the comparison costs more than it can save. The sender has `items` cells.
     fn is_worth_comparing(&self, items: usize) -> bool {
-        let (len, bytes) = (self.cells.len(), self.cells.bytes());
+        let len = self.cells.len();
+        let bytes = self.cells.bytes();
         SYMBOL_BYTES.saturating_mul(self.symbols.max(items.abs_diff(len))) < bytes / len.max(1) * items.min(len)
     }
 }
@@ -175,7 +177,9 @@ impl Puller {
         else {
             return;
         };
-        let (peer, session, keeps_surplus) = (pull.peer, pull.session, cx.config.planted(Mutant::SurplusKept));
+        let peer = pull.peer;
+        let session = pull.session;
+        let keeps_surplus = cx.config.planted(Mutant::SurplusKept);
         let is_elsewhere = |dot| !start.clock.covers(dot) && !cx.state.clock().covers(dot);
         while kept.len() > 0 {
             if !budget.is_left() {
@@ -194,7 +198,8 @@ impl Puller {
             budget.spend((before - kept.len()).max(BLOCK_COST_MIN));
         }
         *kept = std::mem::take(lacked);
-        let (whole, wanted) = (difference.is_none(), difference.take().unwrap_or_default().theirs);
+        let whole = difference.is_none();
+        let wanted = difference.take().unwrap_or_default().theirs;
         pull.phase = Phase::receiving(cx.now);
         cx.out.statistics.bytes_reused += pull.reused.bytes() as u64;
         cx.send(peer, &Message::SyncFound { session, of: Compared::Kept, whole, wanted });

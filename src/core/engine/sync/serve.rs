@@ -219,8 +219,11 @@ impl Serve {
             }
             Work::Encode => {
                 let comparing = self.comparing.as_mut()?;
-                let (of, encoder) = (comparing.of(), &mut comparing.encoder);
-                let (start, items, mut w) = (encoder.made(), encoder.len(), Writer::new());
+                let of = comparing.of();
+                let encoder = &mut comparing.encoder;
+                let start = encoder.made();
+                let items = encoder.len();
+                let mut w = Writer::new();
                 if !encoder.prepare(iblt::next_block(start), budget) {
                     return Some(Work::Encode);
                 }
@@ -399,7 +402,8 @@ impl Server {
             cx.send(peer, &Message::SyncGone { session });
             return;
         };
-        (serve.touched_ms, serve.unlinked_ms) = (cx.now.mono_ms(), None);
+        serve.touched_ms = cx.now.mono_ms();
+        serve.unlinked_ms = None;
         let taken = (chunk - serve.acked) as usize;
         serve.unacked.drain(..taken);
         serve.acked = chunk;

@@ -98,7 +98,8 @@ pub(super) struct Chunk {
 
 impl Chunk {
     pub fn message(&self, session: u64, index: u32) -> Message<'_> {
-        let (left_bytes, body) = (self.left_bytes, self.body.as_slice());
+        let left_bytes = self.left_bytes;
+        let body = self.body.as_slice();
         match self.piece {
             Some(piece) => Message::SyncPiece { session, index, left_bytes, piece, body },
             None => Message::SyncChunk { session, index, left_bytes, body },
@@ -286,7 +287,8 @@ impl Source {
                     chunk.push(name, cell);
                 }
             }
-            (self.done_bytes, self.begun_bytes) = (self.done_bytes + document.bytes(), 0);
+            self.done_bytes = self.done_bytes + document.bytes();
+            self.begun_bytes = 0;
             count_visits(1);
             if group.0.len() > 1 {
                 group.0.pop_front();

@@ -84,7 +84,9 @@ impl Staged {
     pub fn append(&mut self, mut later: Self) {
         if later.len > 0 {
             self.blocks.append(&mut later.blocks);
-            (self.last, self.len, self.bytes) = (later.last, self.len + later.len, self.bytes + later.bytes);
+            self.last = later.last;
+            self.len = self.len + later.len;
+            self.bytes = self.bytes + later.bytes;
         }
     }
 
@@ -165,7 +167,9 @@ mod tests {
     proptest! {
         #[test]
         fn consumed_blocks_and_the_rest_are_the_whole(model in any_model(), blocks in 0..5) {
-            let (whole, mut rest, mut first) = (staged(&model), staged(&model), Staged::default());
+            let whole = staged(&model);
+            let mut rest = staged(&model);
+            let mut first = Staged::default();
             (0..blocks).for_each(|_| rest.consume_block(|document, cell| assert!(first.push(document, cell))));
             first.append(rest);
             prop_assert!(first.blocks == whole.blocks && first.last() == whole.last());

@@ -151,7 +151,8 @@ fn a_member_below_the_floor_gets_only_the_difference_and_no_removed_value_return
 
 /// A node with links to two peers. The test answers in place of the peers.
 fn linked() -> (Fixture, [NodeId; 2]) {
-    let (mut node, peers) = (Fixture::new(1), [2, 3].map(|n| Fixture::new(n).own.id));
+    let mut node = Fixture::new(1);
+    let peers = [2, 3].map(|n| Fixture::new(n).own.id);
     peers.iter().for_each(|peer| node.link(*peer));
     (node, peers.map(|peer| peer.node))
 }
@@ -184,7 +185,8 @@ fn a_peer_cannot_keep_a_session_open_with_empty_answers() {
 
 #[test]
 fn repeated_comparisons_of_one_peer_are_rate_limited() {
-    let ((mut node, [peer, _]), mut server) = (linked(), Server::default());
+    let (mut node, [peer, _]) = linked();
+    let mut server = Server::default();
     let cx = &mut lend!(links, node, node.now);
     let is_served = |session: &u64| {
         server.on_sync_request(peer, *session, Goal::Repair((0..10).collect()), &Default::default(), cx);
@@ -197,7 +199,9 @@ fn repeated_comparisons_of_one_peer_are_rate_limited() {
 #[test]
 fn a_peer_that_stalls_a_catch_up_is_not_asked_again_before_the_others() {
     let (mut node, [a, b]) = linked();
-    let (stalls, other, cx) = (a.min(b), a.max(b), &mut lend!(links, node, node.now));
+    let stalls = a.min(b);
+    let other = a.max(b);
+    let cx = &mut lend!(links, node, node.now);
     let (mut puller, _) = started(stalls, Mode::Incremental, cx);
     puller.want_pull(stalls, cx);
     puller.want_pull(other, cx);
@@ -209,7 +213,8 @@ fn a_peer_that_stalls_a_catch_up_is_not_asked_again_before_the_others() {
 #[test]
 fn a_slow_peer_gets_more_time_unless_a_faster_peer_waits() {
     let (mut node, [slow, other]) = linked();
-    let (mut puller, cx) = (Puller::new(&node.config.incarnation), &mut lend!(links, node, node.now));
+    let mut puller = Puller::new(&node.config.incarnation);
+    let cx = &mut lend!(links, node, node.now);
     puller.want_pull(slow, cx);
     // The first session stalls, the second one starts, and it outlives the first time limit.
     let running = [(); 4].map(|()| {

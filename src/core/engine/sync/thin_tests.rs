@@ -45,7 +45,8 @@ fn another_peer_continues_a_catch_up_although_staged_documents_have_changed() {
             world.nodes[1].replica.state.raise_floor(&clock);
         }
         assert_eq!(world.get(2, "things/000"), json!(null));
-        let (before, kept) = (world.sent_bytes, received(&world));
+        let before = world.sent_bytes;
+        let kept = received(&world);
         world.heal_but(&[(0, 1), (0, 2)]);
         world.drain_wires();
         assert_eq!(world.replica(2).state().digests(), world.replica(1).state().digests());
@@ -59,7 +60,8 @@ fn another_peer_continues_a_catch_up_although_staged_documents_have_changed() {
 fn a_session_with_a_peer_that_lacks_the_staged_cells_keeps_them() {
     let mut world = half_way(&[0], &[1, 2]);
     world.partition(&[0], &[1, 2]);
-    let (peer, now) = (world.id(1), world.now);
+    let peer = world.id(1);
+    let now = world.now;
     world.nodes[2].replica.with_sync(now, |sync, cx| sync.want_pull(peer, cx));
     world.settle();
     assert!(world.replica(2).sync().puller().current().is_none());
@@ -122,8 +124,8 @@ fn a_large_value_arrives_although_no_link_lives_long_enough_for_it() {
 #[test]
 fn the_estimate_of_the_rest_is_close() {
     let mut world = half_way(&[0, 1], &[2]);
-    let (progress, before) =
-        (world.replica(2).sync().puller().progress(world.now).unwrap(), world.replica(2).statistics());
+    let progress = world.replica(2).sync().puller().progress(world.now).unwrap();
+    let before = world.replica(2).statistics();
     world.drain_wires();
     let left = world.replica(2).statistics().bytes_pulled - before.bytes_pulled - progress.received_bytes;
     assert!(progress.left_bytes.unwrap().abs_diff(left) < left / 10, "{progress:?}, but {left} bytes were left");

@@ -116,7 +116,8 @@ impl Wire {
         if ours.digest == theirs.digest || ours.round == 2 && cx.config.planted(Mutant::BaseUnchecked) {
             self.sent = References::new(&ours.clock);
             ours.resting.iter().for_each(|(role, clock, _)| self.sent.set(*role, clock));
-            (self.received, step.base) = (self.sent.clone(), Some(ours.clock));
+            self.received = self.sent.clone();
+            step.base = Some(ours.clock);
             return;
         }
         let mut lower = Vec::new();

@@ -46,7 +46,8 @@ impl Wire {
     }
 
     pub fn finish(&mut self, slots: PeerSlots, is_malformed: bool) {
-        (self.slots, self.is_broken) = (slots, is_malformed);
+        self.slots = slots;
+        self.is_broken = is_malformed;
     }
 
     /// For the last part of a message, returns the whole message. `whole` then holds its bytes.
@@ -108,7 +109,8 @@ impl Wire {
 
     /// Returns true if the peer did not know the slot before.
     fn announce(&mut self, slot: Slot) -> bool {
-        let (word, bit) = (slot.index() / 64, 1 << (slot.index() % 64));
+        let word = slot.index() / 64;
+        let bit = 1 << (slot.index() % 64);
         if self.announced.len() <= word {
             self.announced.resize(word + 1, 0);
         }

@@ -77,7 +77,8 @@ fn nodes_that_came_and_went_leave_room_for_others() {
     let mut world = TestCluster::with_limits(2, Limits { peers: 4, ..Limits::default() });
     world.partition(&[0], &[1]);
     for n in 0..20 {
-        let (peer, link) = (NodeId([n; 32]), LinkId(1_000 + u64::from(n)));
+        let peer = NodeId([n; 32]);
+        let link = LinkId(1_000 + u64::from(n));
         world.input(0, Input::LinkUp { peer, link, protocol: PROTOCOL });
         world.input(0, Input::LinkDown { peer, link });
     }

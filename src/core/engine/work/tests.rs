@@ -42,7 +42,9 @@ impl Meter {
         let records = |world: &TestCluster| {
             world.replica(node).statistics().conflicts_detected + world.replica(node).conflicts().ledger().overruled()
         };
-        let (visits, before, recorded) = (VISITS.get(), pulled(&self.world), records(&self.world));
+        let visits = VISITS.get();
+        let before = pulled(&self.world);
+        let recorded = records(&self.world);
         let result = step(&mut self.world);
         self.most_records = self.most_records.max(records(&self.world) - recorded);
         if pulled(&self.world) == before {
@@ -141,7 +143,8 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     let before = meter.world.replica(0).state().snapshot().finish();
     meter.end_part("full snapshots");
     meter.write(0..size, &set(1));
-    let (full, base) = (full.finish(), base.finish().documents);
+    let full = full.finish();
+    let base = base.finish().documents;
     assert!(base.len() == before.len() && base.iter().zip(&before).all(|(a, b)| a.0 == b.0 && a.1.is_same(&b.1)));
     assert!(base.is_sorted_by_key(|(name, _)| name) && full.header.changed == base.len() as u64);
     meter.end_part("writes beside snapshots");
@@ -234,7 +237,8 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
 #[ignore = "slow"]
 fn no_step_grows_with_the_state() {
     // Some steps grow up to a fixed size, which the small state has reached.
-    let (small, large) = (story(1_100), story(4_400));
+    let small = story(1_100);
+    let large = story(4_400);
     let grown = Vec::from_iter(small.iter().zip(&large).filter(|(small, large)| large.1 > 2 * small.1));
     assert!(grown.is_empty(), "{grown:?} of {large:?}");
 }
@@ -271,6 +275,7 @@ fn a_heal_records_its_conflicts_in_portions() {
 #[test]
 #[ignore = "slow"]
 fn no_step_grows_with_a_heal_of_100_000_conflicts() {
-    let (small, large) = (heal(4_000), heal(100_000));
+    let small = heal(4_000);
+    let large = heal(100_000);
     assert!(large <= 2 * small, "{large} visits in one step, and {small} in a small heal");
 }

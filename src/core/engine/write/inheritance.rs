@@ -134,7 +134,8 @@ impl Inheritance {
             if verdict.outcome != FieldsOutcome::Done || stopped.recovery != recovery {
                 stopped.slots.clear();
             }
-            (stopped.heir, stopped.recovery) = (verdict.guard.fields.get(HEIR).map(<[u8]>::to_vec), recovery);
+            stopped.heir = verdict.guard.fields.get(HEIR).map(<[u8]>::to_vec);
+            stopped.recovery = recovery;
             *claim = Claim::Answered;
         }
         true

@@ -44,7 +44,8 @@ impl View {
 impl Archive {
     /// Saves a base for the times from `at` on. All ops of the snapshot must be committed.
     pub fn add_base(&self, snapshot: Snapshot, at: HybridTime) -> Result<()> {
-        let (view, latest) = (self.view(snapshot.live.clone())?, snapshot.latest);
+        let view = self.view(snapshot.live.clone())?;
+        let latest = snapshot.latest;
         let start = view.current_start(at);
         // Missing ops can have any stamp up to the latest one. The live state cannot tell which documents they changed,
         // because it drops tombstones.
@@ -61,8 +62,10 @@ impl Archive {
     }
 
     fn save_base(&self, view: &View, Snapshot { documents, latest, .. }: Snapshot, mut summary: Summary) -> Result<()> {
-        let (at, start) = (summary.at, view.current_start(summary.at));
-        let (mut writer, mut draft) = (SegmentWriter::new(view.replica_table()), self.draft()?);
+        let at = summary.at;
+        let start = view.current_start(summary.at);
+        let mut writer = SegmentWriter::new(view.replica_table());
+        let mut draft = self.draft()?;
         let mut push = |name: &str, archived: Vec<PastOp<'_>>, live: Option<&Document>| {
             let mut ops: Vec<PastOp<'_>> = archived;
             for cell in live.into_iter().flat_map(Document::cells) {
@@ -95,7 +98,8 @@ impl Archive {
 fn ahead_of<'a>(at: HybridTime, ops: &[PastOp<'a>], live: Option<&Document>) -> Vec<PastOp<'a>> {
     let mut kept = Vec::new();
     for cell in ops.chunk_by(|a, b| a.key == b.key).filter(|cell| cell.iter().any(|op| op.entry.at > at)) {
-        let (ever, by_then) = (replaced_by(cell), replaced_by(cell.iter().filter(|op| op.entry.at <= at)));
+        let ever = replaced_by(cell);
+        let by_then = replaced_by(cell.iter().filter(|op| op.entry.at <= at));
         let live = live.and_then(|document| document.cell(cell[0].key));
         for mut op in cell.iter().filter(|op| by_then.binary_search(&op.entry.dot).is_err()).cloned() {
             let is_replaced = ever.binary_search(&op.entry.dot).is_ok();

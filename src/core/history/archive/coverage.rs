@@ -33,7 +33,8 @@ impl BaseClocks {
             let clock = match covered.spans().iter().find(|span| span.first > 1 || !is_known(&span.replica)) {
                 Some(span) => Err(span.replica),
                 None => {
-                    let (rows, mut shared) = (covered.clock(&live.replica_table), live.clock.clone());
+                    let rows = covered.clock(&live.replica_table);
+                    let mut shared = live.clock.clone();
                     rows.differences(&live.clock).for_each(|(slot, seq, _)| shared.set(slot, seq));
                     Ok(shared)
                 }

@@ -224,7 +224,8 @@ impl Exchange {
         match self.download.take_if(is_lost) {
             Some(download) if download.can_wait() => {
                 self.send(download.peer, self.id, &Message::More(download.received));
-                let (deadline_ms, repeats) = (now.mono_ms + self.patience_ms, download.repeats + 1);
+                let deadline_ms = now.mono_ms + self.patience_ms;
+                let repeats = download.repeats + 1;
                 self.download = Some(Download { deadline_ms, repeats, ..download });
             }
             Some(download) => {
@@ -250,7 +251,9 @@ impl Exchange {
         let view = archive.outline(now.live.clone());
         let missing = view.to_ask(PROBED_REPLICAS);
         if !self.asked_for.covers(&missing) {
-            (self.pause_ms, self.asked_ms, self.doublings) = (self.patience_ms / 32, None, 0);
+            self.pause_ms = self.patience_ms / 32;
+            self.asked_ms = None;
+            self.doublings = 0;
         }
         let linked = BTreeSet::from_iter(&now.peers);
         self.known_peers.retain(|peer| linked.contains(peer));
@@ -264,7 +267,8 @@ impl Exchange {
             self.doublings = DOUBLINGS_MAX.min(self.doublings + u32::from(self.pause_ms == self.patience_ms));
             self.pause_ms = self.patience_ms.min(2 * self.pause_ms);
             self.known_peers.clone_from(&now.peers);
-            (self.asked_for, self.asked_ms) = (missing, Some(now.mono_ms));
+            self.asked_for = missing;
+            self.asked_ms = Some(now.mono_ms);
         }
         is_due
     }
@@ -404,7 +408,8 @@ impl Exchange {
                 }
             }
             Request::Query(_) => {
-                let (mut reader, mut segments) = (Reader::new(&bytes), archive.view(now.live.clone())?.all);
+                let mut reader = Reader::new(&bytes);
+                let mut segments = archive.view(now.live.clone())?.all;
                 while !reader.is_empty() {
                     segments.push(received(reader.slice()?)?);
                 }
@@ -493,7 +498,8 @@ fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Bod
             Ok(encode_serde(&(asked.within(&view.kept), Vec::from_iter(bases))))
         }
         Request::Ops(wanted) => {
-            let (mut segments, mut bytes) = (Vec::new(), 0);
+            let mut segments = Vec::new();
+            let mut bytes = 0;
             // Send the newest ops first, because most reads need them.
             for ops in view.ops.iter().rev().filter(|ops| ops.summary.covered.overlaps(wanted)) {
                 segments.extend((bytes < OPS_BYTES).then(|| ops.clone()));

@@ -33,10 +33,13 @@ impl Cursor {
         loop {
             if self.ops.end == self.block.len() {
                 let Some(block) = self.segment.index.blocks.get(self.next_block) else { return Ok(()) };
-                (self.block, self.next_block, self.ops) = (self.segment.block(block)?, self.next_block + 1, 0..0);
+                self.block = self.segment.block(block)?;
+                self.next_block = self.next_block + 1;
+                self.ops = 0..0;
             }
             let mut reader = Reader::new(&self.block[self.ops.end..]);
-            let (name, ops) = (reader.str()?, reader.slice()?);
+            let name = reader.str()?;
+            let ops = reader.slice()?;
             // An empty name would end this cursor, and hide the rest of the segment from `verify`.
             if name.is_empty() {
                 return Err(DecodeError::Bounds("a document's name").into());
@@ -130,7 +133,8 @@ fn rewrite_at(
     segments.iter().for_each(|segment| summary.omitted.extend(&segment.summary.omitted));
     let takes_all = segments.iter().all(|segment| summary.covered.covers(&segment.summary.covered));
     let table = replicas_of(segments);
-    let (mut merge, mut writer) = (Merge::new(segments, &table, selection, Clock::new()), SegmentWriter::new(&table));
+    let mut merge = Merge::new(segments, &table, selection, Clock::new());
+    let mut writer = SegmentWriter::new(&table);
     while let Some((document, mut ops)) = merge.next_document()? {
         ops.retain(|op| takes_all || is_in(&summary.covered, op, &table));
         writer.push(document, &ops);
@@ -156,7 +160,8 @@ fn is_in(ranges: &Ranges, op: &PastOp<'_>, table: &ReplicaTable) -> bool {
 /// Checks every op of a segment that came from a peer. `covered` is from its whole summary.
 pub fn verify(segment: &Arc<Segment>, covered: &Ranges) -> Result<()> {
     let segments = std::slice::from_ref(segment);
-    let (table, mut previous) = (replicas_of(segments), String::new());
+    let table = replicas_of(segments);
+    let mut previous = String::new();
     let is_valid = |op: &PastOp<'_>| CellKey::decode(op.key).is_some() && is_in(covered, op, &table);
     let mut merge = Merge::new(segments, &table, &Selection::default(), Clock::new());
     while let Some((document, ops)) = merge.next_document()? {

@@ -33,7 +33,8 @@ impl From<Vec<Span>> for Ranges {
         spans.dedup_by(|next, span| {
             let touches = next.replica == span.replica && next.first <= span.last + 1;
             if touches {
-                (span.last, span.next_after) = (span.last.max(next.last), span.next_after.max(next.next_after));
+                span.last = span.last.max(next.last);
+                span.next_after = span.next_after.max(next.next_after);
             }
             touches
         });

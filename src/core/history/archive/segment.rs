@@ -226,7 +226,8 @@ impl Segment {
         let end = source.bytes().saturating_sub(FOOTER_BYTES);
         let footer = source.read(end, FOOTER_BYTES)?;
         let mut footer = Reader::new(&footer);
-        let (len, checksum) = (footer.u64()? as usize, footer.u64()?);
+        let len = footer.u64()? as usize;
+        let checksum = footer.u64()?;
         match footer.array()? {
             MAGIC => {}
             [name @ .., version] if name == MAGIC[..7] && version > MAGIC[7] => return Err(ArchiveError::NewerFormat),
@@ -315,8 +316,8 @@ impl<'a> SegmentWriter<'a> {
         }
         self.ops.bytes.clear();
         for PastOp { key, entry, supersedes } in ops {
-            (self.index.earliest, self.index.latest) =
-                (self.index.earliest.min(entry.at), self.index.latest.max(entry.at));
+            self.index.earliest = self.index.earliest.min(entry.at);
+            self.index.latest = self.index.latest.max(entry.at);
             self.ops.slice(key);
             self.push_dot(entry.dot);
             self.ops.u64(entry.at.0);

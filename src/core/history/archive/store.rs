@@ -216,9 +216,12 @@ impl Archive {
 }
 
 fn segment_of(batches: &VecDeque<(Span, Vec<u8>)>, omitted: &Omitted, pace: &mut Pace<'_>) -> Result<Vec<u8>> {
-    let (table, mut spans, mut all) = (GrowingTable::default(), Vec::new(), Vec::new());
+    let table = GrowingTable::default();
+    let mut spans = Vec::new();
+    let mut all = Vec::new();
     for (span, ops) in batches {
-        let (mut span, replica) = (*span, table.slot(span.replica)?);
+        let replica = table.slot(span.replica)?;
+        let mut span = *span;
         let count = (span.last + 1 - span.first) as usize;
         let batch = Batch { replica, first: span.first, count, signature: [0; 64], ops };
         for (op, seq) in OpReader::new(&batch, &table).zip(span.first..) {
@@ -238,9 +241,11 @@ fn segment_of(batches: &VecDeque<(Span, Vec<u8>)>, omitted: &Omitted, pace: &mut
         a.0.cmp(b.0)
     });
     let table = table.0.into_inner();
-    let (mut writer, mut summary) = (SegmentWriter::new(&table), Summary::of_ops(spans.into()));
+    let mut writer = SegmentWriter::new(&table);
+    let mut summary = Summary::of_ops(spans.into());
     for of_document in order.chunk_by(|a, b| a.0 == b.0) {
-        let (document, mut ops) = (of_document[0].0, of_document.iter().map(|(_, at)| all[*at].1.clone()).collect());
+        let document = of_document[0].0;
+        let mut ops = of_document.iter().map(|(_, at)| all[*at].1.clone()).collect();
         omitted.filter(document, &mut ops, |collection, field| summary.omitted.insert(collection, field));
         sort(&mut ops);
         writer.push(document, &ops);

@@ -53,10 +53,12 @@ impl Files for FullDisk {
 impl Host {
     /// The op number n has the time 10 n. Each op gets its own file, and a tick follows it.
     fn new(retention: Retention, ops: u64) -> Self {
-        let (files, mut replica_table) = (Arc::new(MemoryFiles::default()), ReplicaTable::default());
+        let files = Arc::new(MemoryFiles::default());
+        let mut replica_table = ReplicaTable::default();
         replica_table.intern(ReplicaId::from_bytes(&[1; 48])).unwrap();
         let live = Live { replica_table, clock: Clock::new(), omitted: Omitted::default(), flaw: None };
-        let (archive, upkeep) = (Archive::open(files.clone()).unwrap(), Upkeep::new(retention, 100));
+        let archive = Archive::open(files.clone()).unwrap();
+        let upkeep = Upkeep::new(retention, 100);
         let (document, latest, ahead_ms) = Default::default();
         let mut host = Self { files, archive, upkeep, live, document, latest, ahead_ms };
         for seq in 1..=ops {
@@ -71,10 +73,13 @@ impl Host {
     }
 
     fn write_value(&mut self, ms: u64, value: &[u8]) {
-        let (seq, at, value) = (self.live.clock.get(WRITER) + 1, HybridTime::from_ms(ms), Some(value));
+        let seq = self.live.clock.get(WRITER) + 1;
+        let at = HybridTime::from_ms(ms);
+        let value = Some(value);
         let key = CellKey { field: "f", tag: FieldKind::Lww.tag(), sub: &[] }.encode();
         let supersedes = (seq > 1).then(|| Dot::new(WRITER, seq - 1)).into_iter().collect();
-        let (mut ops, mut packed) = (OpWriter::new(WRITER, OwnSlots), Vec::new());
+        let mut ops = OpWriter::new(WRITER, OwnSlots);
+        let mut packed = Vec::new();
         ops.push(seq, &OpRef { document: NAME, key: &key, value, at, supersedes });
         self.archive.add_batch(*self.live.replica_table.id(WRITER), seq, seq, &ops.into_bytes());
         self.archive.save(&self.live.omitted, &|| ()).unwrap();
@@ -99,7 +104,8 @@ impl Host {
     }
 
     fn try_tick(&mut self, ms: u64) -> Result<(), ArchiveError> {
-        let (now, snapshot) = (self.now(ms), self.snapshot());
+        let now = self.now(ms);
+        let snapshot = self.snapshot();
         self.upkeep.tick(&self.archive, &now, || snapshot, &|| ())
     }
 
@@ -126,7 +132,8 @@ impl Host {
                 Output::Send { peer, message } => (peer, message),
                 Output::Answer(view) => return view.ok(),
             };
-            let (host, mut server) = (&peers[now.peers.iter().position(|id| *id == peer)?], Exchange::new(100, 0));
+            let host = &peers[now.peers.iter().position(|id| *id == peer)?];
+            let mut server = Exchange::new(100, 0);
             server.handle(&host.archive, peer, &message, &host.now(0));
             let Some(Output::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
             exchange.handle(&self.archive, peer, &message, &now);
@@ -146,10 +153,12 @@ fn a_timeline_gives_the_same_versions_as_single_reads() {
     for (base_ms, bytes_max) in [(u64::MAX, usize::MAX), (u64::MAX, 500), (u64::MAX, 0), (100, usize::MAX)] {
         let view = Host::new(Retention { base_ms, ..FOREVER }, 40).view();
         let start = |at| view.timeline(NAME, at, HybridTime(u64::MAX), bytes_max).unwrap();
-        let (mut timeline, mut starts) = (start(HybridTime(0)), 1);
+        let mut timeline = start(HybridTime(0));
+        let mut starts = 1;
         for at in (0..420).step_by(5).map(HybridTime::from_ms) {
             if !timeline.reaches(&view, at) {
-                (timeline, starts) = (start(at), starts + 1);
+                timeline = start(at);
+                starts = starts + 1;
             }
             let (_, read) =
                 view.at(at).documents(&Selection::default()).next().transpose().unwrap().unwrap_or_default();
@@ -185,12 +194,17 @@ fn the_oldest_history_goes_when_the_files_are_too_large() {
 
 #[test]
 fn a_download_continues_after_lost_and_repeated_parts() {
-    let (mut host, mut peer, mut value) = (Host::new(FOREVER, 0), Host::new(FOREVER, 0), vec![0; 600_000]);
+    let mut host = Host::new(FOREVER, 0);
+    let mut peer = Host::new(FOREVER, 0);
+    let mut value = vec![0; 600_000];
     blake3::Hasher::new().finalize_xof().fill(&mut value);
     peer.write_value(10, &value);
     host.live = peer.live.clone();
-    let (id, mut parts, mut bytes) = (NodeId([1; 32]), 0, 0);
-    let (mut client, mut server) = (Exchange::new(100, 0), Exchange::new(100, 0));
+    let id = NodeId([1; 32]);
+    let mut parts = 0;
+    let mut bytes = 0;
+    let mut client = Exchange::new(100, 0);
+    let mut server = Exchange::new(100, 0);
     for ms in (20..2_000).step_by(20) {
         let now = Surroundings { peers: vec![id], ..host.now(ms) };
         client.tick(&host.archive, &now);
@@ -198,7 +212,8 @@ fn a_download_continues_after_lost_and_repeated_parts() {
         let Some(Output::Send { message, .. }) = client.take_outputs().pop() else { continue };
         server.handle(&peer.archive, id, &message, &peer.now(ms));
         let Some(Output::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
-        (parts, bytes) = (parts + 1, bytes + message.len());
+        parts = parts + 1;
+        bytes = bytes + message.len();
         let copies = if parts % 15 == 0 { 0 } else { 2 };
         (0..copies).for_each(|_| client.handle(&host.archive, id, &message, &now));
     }
@@ -230,12 +245,14 @@ fn a_gap_that_stays_open_costs_ever_fewer_requests_until_a_reader_asks() {
     let mut host = Host::new(FOREVER, 3);
     host.lose_files();
     let peers: Vec<NodeId> = (0..30).map(|n| ReplicaId::from_bytes(&[n; 48]).node).collect();
-    let (mut exchange, mut server) = (Exchange::new(320, 7), Exchange::new(320, 0));
+    let mut exchange = Exchange::new(320, 7);
+    let mut server = Exchange::new(320, 0);
     let mut round = |number: u64, has_reader: bool| {
         if has_reader {
             exchange.hurry();
         }
-        let (now, mut asked) = (Surroundings { peers: peers.clone(), ..host.now(320 * number) }, Vec::new());
+        let now = Surroundings { peers: peers.clone(), ..host.now(320 * number) };
+        let mut asked = Vec::new();
         exchange.tick(&host.archive, &now);
         while let Some(Output::Send { peer, message }) = exchange.take_outputs().pop() {
             // Each peer has the same gap.
@@ -307,7 +324,8 @@ fn a_restored_cluster_has_a_complete_history_although_its_checkpoint_has_future_
         host.lose_files();
         host
     };
-    let (mut first, mut joiner) = (restored(), restored());
+    let mut first = restored();
+    let mut joiner = restored();
     first.archive.add_origin(first.snapshot(), HybridTime::end_of_ms(100)).unwrap();
     joiner.talk(Exchange::new(100, 0), std::slice::from_ref(&first));
     // The next write of the field gets a raised stamp.
@@ -328,7 +346,8 @@ fn a_gap_that_may_hide_future_stamps_is_incomplete_unless_they_are_known_to_be_w
     assert_eq!([300, 1_000_000].map(|ms| read(&host.view(), ms)), [None, Some(2)]);
 
     // With a trusted time, only the documents with such stamps are in doubt.
-    let (mut view, at) = (host.view(), HybridTime::from_ms(300));
+    let mut view = host.view();
+    let at = HybridTime::from_ms(300);
     view.trust_until(HybridTime::from_ms(400));
     assert_eq!([100, 300, 500].map(|ms| read(&view, ms).is_some()), [false, true, false]);
     assert_eq!([NAME, "notes/b"].map(|name| view.base_is_ahead(&Selection::document(name), at)), [Ok(true), Ok(false)]);
@@ -375,7 +394,9 @@ fn a_file_of_a_newer_format_is_reported_and_stays() {
 fn a_large_base_is_written_in_pieces_and_not_again_for_a_few_ops() {
     let mut host = Host::new(Retention { base_ms: 50, ..FOREVER }, 1);
     let noise = (0..200_000u32).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes());
-    let (noise, mut packed, mut large) = (Vec::from_iter(noise), Vec::new(), Document::default());
+    let noise = Vec::from_iter(noise);
+    let mut packed = Vec::new();
+    let mut large = Document::default();
     EntryRef { dot: Dot::new(WRITER, 1), at: HybridTime(1), value: Some(&noise) }.encode_into(&mut packed);
     large.put(&CellKey { field: "f", tag: FieldKind::Lww.tag(), sub: &[] }.encode(), &packed);
     let mut snapshot = host.snapshot();
@@ -399,14 +420,17 @@ fn history_that_leaves_no_room_for_a_base_is_deleted_and_begins_again() {
     host.upkeep.space = Some(Space { spare_bytes: i64::MIN, kept_bytes: 100 });
     assert!(host.try_tick(310).is_err());
     assert!(host.files.list().unwrap().is_empty());
-    (host.archive, host.upkeep.space) = (Archive::open(host.files.clone()).unwrap(), None);
+    host.archive = Archive::open(host.files.clone()).unwrap();
+    host.upkeep.space = None;
     (32..60).for_each(|n| host.tick(10 * n));
     assert_eq!([200, 600].map(|ms| read(&host.view(), ms)), [None, Some(30)]);
 }
 
 #[test]
 fn frequent_gaps_do_not_multiply_a_large_base() {
-    let (mut host, mut peer, mut value) = (Host::new(FOREVER, 0), Host::new(FOREVER, 0), vec![0; 600_000]);
+    let mut host = Host::new(FOREVER, 0);
+    let mut peer = Host::new(FOREVER, 0);
+    let mut value = vec![0; 600_000];
     blake3::Hasher::new().finalize_xof().fill(&mut value);
     let skip_ops = |host: &mut Host, last: u64| {
         host.live.clock.set(WRITER, last);
@@ -427,7 +451,9 @@ fn frequent_gaps_do_not_multiply_a_large_base() {
 fn a_handover_ends_when_the_heir_has_fetched_the_ops() {
     let [leaver, mut heir] = [3, 3].map(|ops| Host::new(Retention::default(), ops));
     heir.lose_files();
-    let (own, now, mut exchange) = (leaver.live.replica_table.id(WRITER).node, leaver.now(0), Exchange::new(100, 0));
+    let own = leaver.live.replica_table.id(WRITER).node;
+    let now = leaver.now(0);
+    let mut exchange = Exchange::new(100, 0);
     let mut is_done = || {
         exchange.hand_over(&leaver.archive, own, &[own], &now);
         let Some(Output::Send { message, .. }) = exchange.take_outputs().pop() else { panic!("no request") };
@@ -457,9 +483,11 @@ fn a_node_without_history_gets_every_version_from_two_bases() {
 #[test]
 fn merges_pause_for_requests_only_while_they_keep_up() {
     for (segments, is_behind) in [(8, false), (16, true)] {
-        let (mut host, pauses) = (Host::new(Retention::default(), 0), std::cell::Cell::new(0));
+        let mut host = Host::new(Retention::default(), 0);
+        let pauses = std::cell::Cell::new(0);
         (1..=segments).for_each(|ms| host.write_value(ms, &[7; 10_000]));
-        let (now, snapshot) = (host.now(100), host.snapshot());
+        let now = host.now(100);
+        let snapshot = host.snapshot();
         host.upkeep.tick(&host.archive, &now, || snapshot, &|| pauses.set(pauses.get() + 1)).unwrap();
         assert!(host.upkeep.unmerged_bytes > segments as usize * 10_000);
         assert_eq!((host.upkeep.is_behind, pauses.get() == 0), (is_behind, is_behind));

@@ -41,14 +41,17 @@ impl View {
     /// Starts a timeline at `from`. It ends at `until`, or earlier if its ops take more than `bytes_max`.
     pub fn timeline(&self, name: &str, from: HybridTime, until: HybridTime, bytes_max: usize) -> Result<Timeline> {
         let (base, _) = self.base_for(from, from);
-        let (first, last) = (self.read_from(base, from, false), self.read_from(base, until, false));
+        let first = self.read_from(base, from, false);
+        let last = self.read_from(base, until, false);
         let mut merge = last.merge(&Selection::document(name));
         let mut ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
         let document = first.document(name, ops.clone());
         ops.retain(|op| !first.has_happened(op) && last.has_happened(op) && self.live.clock.covers(op.entry.dot));
         last.omitted.filter(name, &mut ops, |_, _| ());
         ops.sort_by_key(|op| (op.entry.at, op.entry.dot));
-        let (mut later, mut bytes, mut until) = (Vec::new(), 0, until);
+        let mut later = Vec::new();
+        let mut bytes = 0;
+        let mut until = until;
         for op in ops {
             let EntryRef { dot, at, value } = op.entry;
             bytes += size_of::<LaterOp>() + op.key.len() + value.map_or(0, <[u8]>::len);
@@ -56,7 +59,8 @@ impl View {
                 until = HybridTime(at.0.saturating_sub(1));
                 break;
             }
-            let (key, value) = (op.key.to_vec(), value.map(<[u8]>::to_vec));
+            let key = op.key.to_vec();
+            let value = value.map(<[u8]>::to_vec);
             later.push(LaterOp { at, dot, key, value, supersedes: op.supersedes });
         }
         later.reverse();

@@ -170,7 +170,8 @@ impl Upkeep {
         snapshot: impl FnOnce() -> Snapshot,
         pause: &dyn Fn(),
     ) -> Result<()> {
-        (self.is_shrinking, self.is_behind) = (false, false);
+        self.is_shrinking = false;
+        self.is_behind = false;
         self.cut.take_if(|cut| cut.known_until_ms <= now.mono_ms);
         if now.mono_ms < self.paused_until_ms {
             return Ok(());
@@ -184,7 +185,8 @@ impl Upkeep {
             self.snapshot = Some(snapshot());
         }
         self.work(archive, &view, now, pause).inspect_err(|error| {
-            (self.paused_until_ms, self.failure) = (now.mono_ms + self.gap_ms, Some(error.clone()));
+            self.paused_until_ms = now.mono_ms + self.gap_ms;
+            self.failure = Some(error.clone());
         })
     }
 
@@ -229,7 +231,8 @@ impl Upkeep {
         self.is_shrinking = self.bytes as u64 > self.bytes_max() && (horizon.is_some() || self.snapshot.is_some());
         if let Some(base) = horizon {
             if self.is_shrinking {
-                let (age_ms, kept_ms) = (self.retention.age_ms, now.wall_ms.saturating_sub(base.summary.at.ms()));
+                let age_ms = self.retention.age_ms;
+                let kept_ms = now.wall_ms.saturating_sub(base.summary.at.ms());
                 let known_until_ms = now.mono_ms + kept_ms.min(age_ms).max(CUT_KNOWN_MS_MIN);
                 let busiest = busiest(view).or_else(|| self.cut.take().filter(|_| view.ops.is_empty())?.busiest);
                 let is_for_disk = self.bytes_max() < self.retention.bytes;
@@ -292,7 +295,8 @@ impl Upkeep {
 
     /// Returns a base if the history before it must be deleted.
     fn new_horizon<'a>(&self, view: &'a View, now: &Surroundings) -> Option<&'a Arc<Segment>> {
-        let (Retention { age_ms, base_ms, .. }, wall_ms) = (self.retention, now.wall_ms);
+        let Retention { age_ms, base_ms, .. } = self.retention;
+        let wall_ms = now.wall_ms;
         let is_candidate =
             |base: &&Arc<Segment>| base.summary.at > view.retained_from() && base.summary.at.ms() <= wall_ms;
         let mut bases = view.bases.iter().filter(is_candidate);
@@ -313,7 +317,8 @@ impl Upkeep {
 /// The document with more than half of the ops' size. A busy document ends each block that has its ops, so the indexes
 /// of the segments are enough.
 fn busiest(view: &View) -> Option<String> {
-    let (mut by_document, mut all) = (BTreeMap::<&str, usize>::new(), 0);
+    let mut by_document = BTreeMap::<&str, usize>::new();
+    let mut all = 0;
     for block in view.ops.iter().flat_map(|ops| &ops.index.blocks) {
         *by_document.entry(&block.last_document).or_default() += block.len;
         all += block.len;

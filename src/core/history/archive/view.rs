@@ -82,11 +82,13 @@ impl View {
             clocks.learn(base, &live).is_some_and(|clock| live.clock.covers_all(clock))
                 || live.flaw == Some(Flaw::DiscardedReturn)
         };
-        let (ops, mut bases) = (Vec::from_iter(of(Kind::Ops)), Vec::from_iter(of(Kind::Base).filter(is_valid)));
+        let ops = Vec::from_iter(of(Kind::Ops));
+        let mut bases = Vec::from_iter(of(Kind::Base).filter(is_valid));
         bases.sort_by_key(|base| base.summary.at);
         let horizon = of(Kind::Horizon).max_by_key(|horizon| horizon.summary.at);
         let kept = Ranges::union([&covered_by(&ops), waiting]);
-        let (base_clocks, trusted_until) = (clocks.clone(), HybridTime::MAX);
+        let base_clocks = clocks.clone();
+        let trusted_until = HybridTime::MAX;
         Self { base_clocks, live, all: segments.to_vec(), ops, bases, horizon, kept, trusted_until }
     }
 
@@ -172,7 +174,8 @@ impl View {
     /// A deleted document as it would be without its deletion: with all writes before it, and with the concurrent ones.
     /// These are stamped up to `until`. Returns `None` if the history lacks a part of the document.
     pub fn without_deletion(&self, name: &str, until: HybridTime) -> Result<Option<Document>> {
-        let (selection, write) = (Selection::document(name), |op: &PastOp<'_>| (op.entry.at, op.entry.dot.slot()));
+        let selection = Selection::document(name);
+        let write = |op: &PastOp<'_>| (op.entry.at, op.entry.dot.slot());
         let segments = Vec::from_iter(self.ops.iter().chain(&self.bases).cloned());
         let mut merge = Merge::new(&segments, self.replica_table(), &selection, Clock::new());
         let ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
@@ -226,7 +229,9 @@ impl View {
         limit: usize,
     ) -> Result<Vec<Changed>> {
         let mut merge = Merge::new(&self.segments_within(&range), self.replica_table(), selection, Clock::new());
-        let (mut changes, mut range, mut trim_at) = (Vec::new(), range, limit);
+        let mut changes = Vec::new();
+        let mut range = range;
+        let mut trim_at = limit;
         while let Some((document, mut ops)) = merge.next_document()? {
             ops.retain(|op| range.contains(&op.entry.at) && self.live.clock.covers(op.entry.dot));
             self.live.omitted.filter(document, &mut ops, |_, _| ());
@@ -294,7 +299,8 @@ impl View {
         // A base has ops after its own time if a clock was ahead.
         let mut segments = self.read_from(base, *range.end(), false).segments;
         segments.retain(|segment| segment.index.latest > *range.start());
-        let (mut merge, mut names) = (Merge::new(&segments, self.replica_table(), selection, Clock::new()), Vec::new());
+        let mut merge = Merge::new(&segments, self.replica_table(), selection, Clock::new());
+        let mut names = Vec::new();
         while let Some((name, ops)) = merge.next_document()? {
             names.extend(ops.iter().any(|op| range.contains(&op.entry.at)).then(|| name.to_owned()));
             if names.len() > limit {
@@ -410,7 +416,8 @@ impl Past<'_> {
         &'a self,
         selection: &Selection,
     ) -> impl Iterator<Item = Result<(String, Document)>> + use<'a> {
-        let (mut merge, mut has_failed) = (self.merge(selection), false);
+        let mut merge = self.merge(selection);
+        let mut has_failed = false;
         let all = std::iter::from_fn(move || {
             let next = (!has_failed).then(|| merge.next_document())?.transpose()?;
             has_failed = next.is_err();
@@ -429,7 +436,8 @@ impl Past<'_> {
         self.omitted.filter(name, &mut ops, |_, _| ());
         let is_kept =
             |op: &PastOp<'_>| op.entry.value.is_some() || self.removals_since.is_some_and(|since| op.entry.at >= since);
-        let (mut document, mut packed) = (Document::default(), Vec::new());
+        let mut document = Document::default();
+        let mut packed = Vec::new();
         for cell in ops.chunk_by(|a, b| a.key == b.key) {
             // An op can name dots of other cells, such as the creation of its document. That replaces nothing.
             let replaced = replaced_by(if *flaw == Some(Flaw::ReplacedAcrossCells) { &ops } else { cell });

@@ -132,10 +132,12 @@ mod tests {
     #[test]
     fn imported_chains_are_stored_separately_from_the_local_chain() {
         let own = TestChain::with(3);
-        let (mut bob, mut carol) = (TestChain::of(2), TestChain::of(3));
+        let mut bob = TestChain::of(2);
+        let mut carol = TestChain::of(3);
         (0..5).for_each(|n| bob.append(entry(n)));
         (0..7).for_each(|n| carol.append(entry(n)));
-        let (mut archive, mut disk) = (Archive::new(own.node()), own.rows.clone());
+        let mut archive = Archive::new(own.node());
+        let mut disk = own.rows.clone();
         import(&mut archive, &bob, &mut disk).unwrap();
         import(&mut archive, &carol, &mut disk).unwrap();
         assert_eq!(import(&mut archive, &own, &mut disk), Err(ImportError::Own));
@@ -158,7 +160,8 @@ mod tests {
     fn an_import_must_continue_the_previous_import() {
         let mut bob = TestChain::of(2);
         (0..5).for_each(|n| bob.append(entry(n)));
-        let (mut archive, mut disk) = (Archive::new(TestChain::new().node()), BTreeMap::new());
+        let mut archive = Archive::new(TestChain::new().node());
+        let mut disk = BTreeMap::new();
         import(&mut archive, &bob, &mut disk).unwrap();
         let older = bob.clone();
         (5..9).for_each(|n| bob.append(entry(n)));

@@ -126,7 +126,8 @@ impl Chain {
                 seen(&record);
             }
         }
-        let (base, head) = (walk.base(), walk.head());
+        let base = walk.base();
+        let head = walk.head();
         (Self::at(node, base, head), walk.finish())
     }
 
@@ -344,7 +345,8 @@ mod tests {
         let mut world = TestChain::with(6);
         let signed_head = world.sign_head();
         let row = world.rows[&key_of(5)[..]].clone();
-        let (sign, mallory) = (world.signer.sign(), super::super::test_chain::Signer::new(9));
+        let sign = world.signer.sign();
+        let mallory = super::super::test_chain::Signer::new(9);
         let forged = SignedHead::sign(world.node(), 5, signed_head.hash, 0, &mallory.sign());
         let cut = |chain: &mut Chain, signed_head: &SignedHead, row: &[u8]| {
             chain.cut(signed_head, row, "operator", 9, &sign, &check)

@@ -49,7 +49,8 @@ pub(super) struct End {
 /// Returns the entry, the previous hash, and the record's own hash. The hashes are not verified.
 pub(super) fn read_record(line: RecordLine) -> Option<(Entry, Hash, Hash)> {
     let kind: Kind = line.kind.parse().ok()?;
-    let (previous, hash) = (hash_from_hex(&line.previous)?, hash_from_hex(&line.hash)?);
+    let previous = hash_from_hex(&line.previous)?;
+    let hash = hash_from_hex(&line.hash)?;
     let RecordLine { at_ms, actor, conflict, document, field, detail, .. } = line;
     Some((Entry { at_ms, kind, actor, conflict, document, field, detail }, previous, hash))
 }

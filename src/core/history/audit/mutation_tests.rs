@@ -138,7 +138,8 @@ impl Mutation {
                 bytes.truncate(len.index(bytes.len()));
             }
             Mutation::SwapValues(a, b) => {
-                let (a, b) = (any(a), any(b));
+                let a = any(a);
+                let b = any(b);
                 let kept = forged[a].1.clone();
                 forged[a].1 = std::mem::replace(&mut forged[b].1, kept);
             }
@@ -269,7 +270,8 @@ fn a_restored_disk_is_reported_with_the_index_of_the_restart() {
 
 #[test]
 fn a_chain_of_another_node_or_a_foreign_signed_head_does_not_pass() {
-    let (alice, mut bob) = (world(false), TestChain::of(2));
+    let alice = world(false);
+    let mut bob = TestChain::of(2);
     (0..5).for_each(|n| bob.append(entry(n)));
     let found = verify(alice.node(), &bob.rows, &[], &check);
     assert_eq!(found.findings, [Finding::Unlinked { index: 0 }]);

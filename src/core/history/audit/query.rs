@@ -99,7 +99,9 @@ impl Query {
             Some(cursor) => from = from.max(cursor),
             None => {}
         }
-        let (mut page, mut bytes, mut reads) = (Page::default(), 0, 0);
+        let mut page = Page::default();
+        let mut bytes = 0;
+        let mut reads = 0;
         while let Some(at) = index.next(from, until, self.newest_first, &probe) {
             if page.records.len() == limit || bytes >= PAGE_BYTES_MAX || reads == PAGE_READS_MAX {
                 page.next = Some(at);

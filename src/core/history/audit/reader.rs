@@ -44,14 +44,16 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
             keep(Row { key: imported_key(&node, BASE_KEY), bytes: base });
         }
         let mut is_joined = self.meets(&walk, held)?;
-        let (mut records, mut last) = (0, None);
+        let mut records = 0;
+        let mut last = None;
         let end = loop {
             match next {
                 Line::Record(record) => {
                     let (row, hash) = self.record(*record, &mut walk)?;
                     is_joined |= self.meets(&walk, held)?;
                     keep(Row { key: imported_key(&node, &row.key), bytes: row.bytes });
-                    (records, last) = (records + 1, Some(hash));
+                    records = records + 1;
+                    last = Some(hash);
                 }
                 Line::End(end) => break end,
                 _ => return Err(ImportError::Order { line: self.line, wanted: "a record or the end line" }),
@@ -62,7 +64,8 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
         if let Some(held) = held.filter(|_| !is_joined) {
             return Err(ImportError::NotBeyond { held: held.index });
         }
-        let (base, head) = (walk.base(), walk.head());
+        let base = walk.base();
+        let head = walk.head();
         // A signed head from `known` may be newer than the last record of the file. One in the file must not be.
         let report = walk.finish_copy(own);
         match report.findings.first() {
@@ -74,7 +77,8 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
     fn line(&mut self) -> Result<Line, ImportError> {
         let Some(text) = self.lines.next() else { return Err(ImportError::CutShort { line: self.line }) };
         self.line += 1;
-        let (text, line) = (text.as_ref(), self.line);
+        let text = text.as_ref();
+        let line = self.line;
         if text.len() > LINE_BYTES_MAX {
             return Err(ImportError::Long { line });
         }

@@ -188,9 +188,12 @@ impl<'a> RecordRef<'a> {
         let mut reader = Reader::new(body);
         reader.version(VERSION)?;
         let kind = Kind::from_code(reader.u8()?).ok_or(DecodeError::Bounds("a kind"))?;
-        let (index, at_ms) = (reader.varint()?, reader.varint()?);
+        let index = reader.varint()?;
+        let at_ms = reader.varint()?;
         let actor = within(reader.str()?, TEXT_BYTES_MAX)?;
-        let [conflict, document, field] = [optional(&mut reader)?, optional(&mut reader)?, optional(&mut reader)?];
+        let conflict = optional(&mut reader)?;
+        let document = optional(&mut reader)?;
+        let field = optional(&mut reader)?;
         let detail = within(reader.str()?, detail::DETAIL_BYTES_MAX)?;
         let previous = reader.array()?;
         reader.finish()?;

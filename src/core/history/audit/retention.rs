@@ -58,7 +58,8 @@ impl Base {
         let mut reader = Reader::new(bytes);
         reader.version(VERSION)?;
         let signed_head = SignedHead::decode(reader.slice()?)?;
-        let (cut_at_ms, signature) = (reader.varint()?, reader.array()?);
+        let cut_at_ms = reader.varint()?;
+        let signature = reader.array()?;
         reader.finish()?;
         Ok(Self { signed_head, cut_at_ms, signature })
     }
@@ -108,7 +109,8 @@ mod tests {
 
     #[test]
     fn a_signed_head_alone_is_not_enough_to_forge_a_base() {
-        let (alice, mallory) = (Signer::new(1), Signer::new(2));
+        let alice = Signer::new(1);
+        let mallory = Signer::new(2);
         let base = Base::sign(signed_head(5), 7, &alice.sign());
         assert_eq!(Base::decode(&base.encode()), Ok(base));
         assert!(base.verify(&check));

@@ -80,8 +80,11 @@ impl SignedHead {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         reader.version(VERSION)?;
-        let (node, index, hash) = (NodeId(reader.array()?), reader.varint()?, reader.array()?);
-        let (at_ms, signature) = (reader.varint()?, reader.array()?);
+        let node = NodeId(reader.array()?);
+        let index = reader.varint()?;
+        let hash = reader.array()?;
+        let at_ms = reader.varint()?;
+        let signature = reader.array()?;
         reader.finish()?;
         Ok(Self { node, index, hash, at_ms, signature })
     }
@@ -106,7 +109,8 @@ mod tests {
 
     #[test]
     fn changing_any_field_invalidates_a_signed_head() {
-        let (alice, bob) = (Signer::new(1), Signer::new(2));
+        let alice = Signer::new(1);
+        let bob = Signer::new(2);
         let signed_head = SignedHead::sign(alice.node(), 300, [7; 32], 5, &alice.sign());
         assert_eq!(SignedHead::decode(&signed_head.encode()), Ok(signed_head));
         assert_eq!(SignedHead::from_hex(&signed_head.to_hex()), Ok(signed_head));

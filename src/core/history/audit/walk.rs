@@ -158,7 +158,8 @@ impl<'a> Walk<'a> {
             return false;
         }
         if std::mem::take(&mut self.anywhere) && index > self.expected {
-            (self.expected, self.link) = (index, None);
+            self.expected = index;
+            self.link = None;
         }
         if index < self.expected {
             let duplicate = self.report.last == Some(index);
@@ -201,7 +202,8 @@ impl<'a> Walk<'a> {
         if self.link.is_none() {
             self.run = index;
         }
-        (self.head, self.link) = (Some(Head { index, hash }), Some(hash));
+        self.head = Some(Head { index, hash });
+        self.link = Some(hash);
         if record.kind == Kind::Started && self.started.is_none() {
             self.started = Some(index);
         }
@@ -212,7 +214,8 @@ impl<'a> Walk<'a> {
     /// Reports a row that has no valid record. The `previous` hash of the next record cannot be checked.
     fn broken<T>(&mut self, finding: Finding, index: u64, bytes: &[u8]) -> Option<T> {
         self.report.note(finding);
-        (self.head, self.link) = (Some(Head { index, hash: debris(bytes) }), None);
+        self.head = Some(Head { index, hash: debris(bytes) });
+        self.link = None;
         None
     }
 
@@ -230,9 +233,11 @@ impl<'a> Walk<'a> {
         if signed_head.hash == *hash {
             self.report.anchors += 1;
             self.prove(index);
-            (self.matched, self.started) = (Some(index), None);
+            self.matched = Some(index);
+            self.started = None;
         } else {
-            let (after, started) = (self.matched, self.started);
+            let after = self.matched;
+            let started = self.started;
             self.report.note(Finding::Rewritten { after, anchored: index, started });
         }
     }
@@ -279,7 +284,8 @@ impl<'a> Walk<'a> {
     }
 
     fn cut_off(&mut self, signed: u64) {
-        let (stored, started) = (self.last(), self.started);
+        let stored = self.last();
+        let started = self.started;
         self.report.note(Finding::Truncated { stored, anchored: signed, started });
     }
 }

@@ -88,7 +88,8 @@ impl Model for Fenced {
                 let at = &mut state.holders[usize::from(holder)];
                 at.attempts += 1;
                 if let LockVerdict::Granted(lock) = verdict {
-                    (at.token, at.wrote) = (Some(lock.token), false);
+                    at.token = Some(lock.token);
+                    at.wrote = false;
                 }
             }
             Action::Release(holder) => {

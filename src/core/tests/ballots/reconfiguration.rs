@@ -219,7 +219,8 @@ impl Model for Reconfiguration {
 #[ignore = "slow: tries many seeds"]
 fn a_change_of_voters_keeps_one_history_in_random_runs() {
     let model = Reconfiguration { transfers: true };
-    let (mut changed, mut after) = (0, 0);
+    let mut changed = 0;
+    let mut after = 0;
     for seed in 0..runs() {
         let (holds, last) = walk(&model, seed, STEPS);
         assert!(holds, "run {seed}: {last:?}");

@@ -168,7 +168,8 @@ impl Model for Sweep {
 
     /// The first holder took the lock and released it. The third voter missed the release, or both messages.
     fn init_states(&self) -> Vec<State> {
-        let (took, released) = (Ballot { round: 1, by: by(FIRST) }, Ballot { round: 2, by: by(FIRST) });
+        let took = Ballot { round: 1, by: by(FIRST) };
+        let released = Ballot { round: 2, by: by(FIRST) };
         let accepts = [(took, lock(1, FIRST)), (released, lock(1, NOBODY))];
         let with = |seen: usize| {
             let mut acceptor = Acceptor::default();

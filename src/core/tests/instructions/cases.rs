@@ -79,12 +79,14 @@ fn read_json() {
 }
 
 fn apply_remote() {
-    let (mut writer, mut reader) = (Node::empty(1), Node::empty(2));
+    let mut writer = Node::empty(1);
+    let mut reader = Node::empty(2);
     writer.connect(&mut reader);
     writer.fill();
     writer.exchange(&mut reader);
     (0..REPEATS).for_each(|n| writer.write(&set(n)));
-    let (mut messages, before) = (writer.take_sent(), reader.replica.statistics().ops_applied);
+    let mut messages = writer.take_sent();
+    let before = reader.replica.statistics().ops_applied;
     counted(&mut || reader.receive(std::mem::take(&mut messages)));
     assert_eq!(reader.replica.statistics().ops_applied - before, REPEATS as u64);
 }

@@ -101,7 +101,8 @@ fn count() -> Counts {
     let mut counts = Counts { build: build(), instructions: BTreeMap::new(), allocations: BTreeMap::new() };
     for (case, (name, _)) in CASES.iter().enumerate() {
         let read = |round: usize| {
-            let (dump, path) = (2 * (case * ROUNDS + round + 1), profiles().join(format!("{name}.{round}")));
+            let dump = 2 * (case * ROUNDS + round + 1);
+            let path = profiles().join(format!("{name}.{round}"));
             fs::rename(profiles().join(format!("dump.{dump}")), &path).expect("a profile for each round");
             fs::read_to_string(path).unwrap()
         };

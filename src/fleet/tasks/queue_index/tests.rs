@@ -12,7 +12,8 @@ fn a_task_from_a_fast_clock_comes_before_tasks_that_arrived_later() {
 }
 
 fn brief(state: TaskState, priority: i64, created_ms: u64, due_ms: u64) -> Option<Brief> {
-    let (queue, place) = ("q".to_owned(), (Reverse(priority), (created_ms, created_ms)));
+    let queue = "q".to_owned();
+    let place = (Reverse(priority), (created_ms, created_ms));
     let new = Brief::of(&Task::of("t", &Default::default(), Vec::new()), 0, 0, Now::default());
     Some(Brief { queue, state, place, due_ms, since_ms: due_ms as i64, ..new })
 }
@@ -117,7 +118,9 @@ fn a_prerequisite_is_offered_for_deletion_only_when_its_dependents_are_done() {
 #[test]
 fn the_counts_follow_from_the_tasks_in_any_order_of_changes() {
     const IDS: [&str; 5] = ["a", "b", "c", "d", "e"];
-    let (mut index, mut tasks, mut dice) = (QueueIndex::default(), BTreeMap::new(), 1_u64);
+    let mut index = QueueIndex::default();
+    let mut tasks = BTreeMap::new();
+    let mut dice = 1_u64;
     let mut roll = |sides: usize| {
         dice = dice.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(1);
         (dice >> 40) as usize % sides

@@ -157,7 +157,8 @@ impl Gossip {
         // Drop the keys that the ring refuses. Otherwise they would fill the list, and keep later keys out.
         self.received.retain(|key| ring.wants(key));
         let keys: Vec<(KeyId, &Key)> = ring.keys().map(|key| (key.id(), key)).collect();
-        let (mut before, mut due) = (std::mem::take(&mut self.sent), Vec::new());
+        let mut before = std::mem::take(&mut self.sent);
+        let mut due = Vec::new();
         for &(peer, link) in links {
             let mut sent = before.remove(&link).unwrap_or_default();
             let since = std::mem::replace(&mut sent.changes, self.changes);
@@ -236,11 +237,13 @@ mod tests {
 
     #[test]
     fn the_bytes_of_protocol_1_stay() {
-        let (secret, ca_seed) = (Secret::new(&[3; 32]), Secret::new(&[4; 32]));
+        let secret = Secret::new(&[3; 32]);
+        let ca_seed = Secret::new(&[4; 32]);
         let key = Message::Key(Key { number: 2, secret, ca_seed, recipients: vec![id(5)] });
         assert_eq!(key.encode(), [&[255, 1, 2][..], &[3; 32], &[4; 32], &[1], &[5; 32]].concat());
         let mut holding = Holding::default();
-        (holding.current.number, holding.newest.number) = (6, 7);
+        holding.current.number = 6;
+        holding.newest.number = 7;
         let holdings = Message::Holdings(vec![(id(5), holding)]);
         assert_eq!(holdings.encode(), [&[255, 0, 1][..], &[5; 32], &[6], &[0; 8], &[7], &[0; 8]].concat());
     }
@@ -266,7 +269,8 @@ mod tests {
 
     #[test]
     fn no_forged_message_blocks_a_later_rotation() {
-        let (old, highest) = (Key::generate(Secret::default()), (NOW_MS - 1_000) / 1_000 + NUMBERS_AHEAD_MAX);
+        let old = Key::generate(Secret::default());
+        let highest = (NOW_MS - 1_000) / 1_000 + NUMBERS_AHEAD_MAX;
         let forged = |number| Key { number, ..old.clone() };
         let row_of = |current, newest| Message::Holdings(vec![(id(1), Holding { current, newest })]);
         for messages in [
@@ -295,7 +299,8 @@ mod tests {
         let key = row.offer(3);
         row.0[0].0.switch_to(key);
         for (ring, gossip) in &mut row.0 {
-            (*ring, *gossip) = (decode_serde(&encode_serde(ring)).unwrap(), Gossip::default());
+            *ring = decode_serde(&encode_serde(ring)).unwrap();
+            *gossip = Gossip::default();
         }
         row.settle();
         assert_eq!(row.numbers(), [(2, 2); 3]);

@@ -115,9 +115,11 @@ impl JoinString {
         URL_SAFE_NO_PAD.decode_vec(text, &mut bytes).ok()?;
         let (body, _) = bytes.split_last_chunk().filter(|(body, sum)| checksum(body) == **sum)?;
         let mut reader = Reader::new(body);
-        let (is_new, cluster) = (reader.u8().ok()? == 1, ClusterId(reader.array().ok()?));
+        let is_new = reader.u8().ok()? == 1;
+        let cluster = ClusterId(reader.array().ok()?);
         let number = reader.varint().ok()?;
-        let (secret, ca_seed) = (Secret::from_slice(reader.raw(32).ok()?)?, Secret::from_slice(reader.raw(32).ok()?)?);
+        let secret = Secret::from_slice(reader.raw(32).ok()?)?;
+        let ca_seed = Secret::from_slice(reader.raw(32).ok()?)?;
         let mut addresses = Vec::new();
         while !reader.is_empty() {
             addresses.push(Multiaddr::try_from(reader.slice().ok()?.to_vec()).ok()?.to_string());
@@ -178,7 +180,8 @@ mod tests {
 
     #[test]
     fn a_string_round_trips_and_every_truncation_or_typing_error_is_detected() {
-        let (string, parse) = (string(), |text: &str| text.parse::<JoinString>());
+        let string = string();
+        let parse = |text: &str| text.parse::<JoinString>();
         let text = string.reveal();
         assert_eq!(parse(&format!(" {text}\n")), Ok(string));
         for at in PREFIX.len()..text.len() {
@@ -197,7 +200,8 @@ mod tests {
     #[test]
     fn only_a_string_for_a_new_cluster_admits_the_ids_that_its_hosts_draw() {
         let target = string().target;
-        let (first, second) = (target.draw_cluster(), target.draw_cluster());
+        let first = target.draw_cluster();
+        let second = target.draw_cluster();
         assert!(first != second && target.admits(first) && !target.admits(ClusterId([7; 16])));
         let exact = Target { cluster: first, is_new: false, ..target };
         assert!(exact.admits(first) && !exact.admits(second));

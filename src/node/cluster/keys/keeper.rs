@@ -58,8 +58,10 @@ impl Keeper {
 /// Exchanges keys with the neighbours until the node stops.
 pub(crate) async fn keep(keys: Keys) {
     let node = &keys.node;
-    let (mut was_failing, mut was_locked_out) = (false, false);
-    let (mut changes, mut changed_at) = (node.inner.members_changed.subscribe(), Instant::now());
+    let mut was_failing = false;
+    let mut was_locked_out = false;
+    let mut changes = node.inner.members_changed.subscribe();
+    let mut changed_at = Instant::now();
     let mut idle = tokio::time::interval(IDLE_EVERY);
     while keys.has_key() {
         let stored = keys.store_received_keys().await;
@@ -71,7 +73,8 @@ pub(crate) async fn keep(keys: Keys) {
         if is_locked_out && !was_locked_out {
             tracing::error!("{ROTATED}");
         }
-        (was_failing, was_locked_out) = (stored.is_err(), is_locked_out);
+        was_failing = stored.is_err();
+        was_locked_out = is_locked_out;
         let is_busy = was_failing || changed_at.elapsed() < GREETING_TIME;
         tokio::select! {
             () = keys.keeper.wake.notified() => {}
@@ -97,7 +100,8 @@ impl Keys {
     }
 
     async fn store_received_keys(&self) -> Result<(), KeysError> {
-        let (keeper, cluster) = (self.keeper.clone(), self.node.inner.replica.read().cluster());
+        let keeper = self.keeper.clone();
+        let cluster = self.node.inner.replica.read().cluster();
         let edit = move |ring: &mut Keyring| {
             ring.cluster = cluster.or(ring.cluster);
             keeper.gossip.lock().apply(ring);
@@ -146,7 +150,8 @@ impl Keeper {
         if let (Some(net), Some(keys), Some(key)) = (&node.effects.net, ring.for_network(), &ring.current) {
             net.set_keys(keys, key.recipients.iter().copied().collect());
         }
-        let (current, old) = (ring.current.clone(), std::mem::replace(&mut *self.ring.write(), ring));
+        let current = ring.current.clone();
+        let old = std::mem::replace(&mut *self.ring.write(), ring);
         if let Some(key) = current.filter(|key| old.current.as_ref() != Some(key)) {
             tracing::info!(number = key.number, "this node uses a new cluster key");
         }

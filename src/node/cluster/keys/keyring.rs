@@ -35,7 +35,8 @@ pub(super) struct Keyring {
 
 impl Keyring {
     pub fn new() -> Self {
-        let (next, retired) = (Vec::new(), Vec::new());
+        let next = Vec::new();
+        let retired = Vec::new();
         Self { own_ca_seed: Secret::random(), current: None, next, retired, target: None, cluster: None }
     }
 
@@ -133,7 +134,10 @@ mod tests {
 
     #[test]
     fn a_given_key_replaces_the_current_key_unless_it_is_older() {
-        let (old, stored, corrected, new) = (key(1), key(2), key(2), key(3));
+        let old = key(1);
+        let stored = key(2);
+        let corrected = key(2);
+        let new = key(3);
         let mut ring = ring(&stored);
         for (given, expected) in [(&old, &stored), (&corrected, &corrected), (&new, &new), (&corrected, &new)] {
             ring.take(given.clone());
@@ -144,7 +148,9 @@ mod tests {
 
     #[test]
     fn two_keys_with_one_number_end_with_the_same_winner_in_any_order() {
-        let (first, a, b) = (key(1), key(2), key(2));
+        let first = key(1);
+        let a = key(2);
+        let b = key(2);
         let winner = |order: [&Key; 2]| {
             let mut ring = ring(&first);
             for key in order {

@@ -73,7 +73,8 @@ impl Members {
         member: NodeId,
         by: &str,
     ) -> Result<Result<Rotation, KeysError>, ClusterError> {
-        let (members, by) = (self.clone(), by.to_owned());
+        let members = self.clone();
+        let by = by.to_owned();
         self.node
             .to_end(async move {
                 members.evict(member, &by).await?;
@@ -90,7 +91,8 @@ impl Members {
 
     /// See [`Cluster::expel`].
     pub async fn expel(&self, member: NodeId, by: &str) -> Result<Rotation, ClusterError> {
-        let (members, by) = (self.clone(), by.to_owned());
+        let members = self.clone();
+        let by = by.to_owned();
         self.node
             .to_end(async move {
                 let node = &members.node;

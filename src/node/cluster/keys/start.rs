@@ -68,7 +68,8 @@ impl Start {
         match (&mut self.sources.string, own) {
             // After a restore, the string of the lost cluster may stay in the settings, like any old string.
             (Some(string), Some(own)) if string.target.is_related(own) && self.ring.has_retired(&string.key) => {
-                (string.target.cluster, string.target.is_new) = (own, false);
+                string.target.cluster = own;
+                string.target.is_new = false;
                 Ok(())
             }
             (Some(string), Some(own)) if !string.target.admits(own) => Err(RunError::Denied(format!(

@@ -49,7 +49,8 @@ impl Conflicts {
 
     /// The fields from the history, with the edits.
     async fn undeleted(&self, address: &Address, conflict: &Conflict) -> Result<Map<String, Json>, ResolveError> {
-        let (name, collection) = (address.as_str(), address.collection());
+        let name = address.as_str();
+        let collection = address.collection();
         let lacks = |what: &str| refusal(conflict, &format!("{what}. Ask another node, or use `folkmoot put`"));
         let deleted = self.node.inner.replica.read_intact()?.state().document(name).cloned().unwrap_or_default();
         if !leftovers::is_deleted(&deleted) {
@@ -58,7 +59,8 @@ impl Conflicts {
             return Err(refusal(conflict, cause));
         }
         let stamps = || leftovers::of(&deleted).flat_map(|cell| cell.valued()).map(|entry| entry.at);
-        let (from, until) = (stamps().min().unwrap_or(HybridTime(0)), stamps().max().unwrap_or(HybridTime(0)));
+        let from = stamps().min().unwrap_or(HybridTime(0));
+        let until = stamps().max().unwrap_or(HybridTime(0));
         let view = self.node.history().view(&Selection::document(name), from).await;
         let past = view.and_then(|view| block_in_place(|| view.without_deletion(name, until)));
         let incomplete = || lacks("this node lacks a part of its history");

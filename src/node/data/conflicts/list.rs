@@ -97,7 +97,9 @@ impl Conflicts {
         let versions: Vec<String> = self.policies().iter().map(|it| format!("{}@{}/", it.name, it.version)).collect();
         let policies = self.policies_with("", policy);
         let read = |after: Option<&str>| self.node.inner.replica.read().documents().preview(&policies, after);
-        let (mut changed, mut count, mut of) = (BTreeMap::new(), 0, 0);
+        let mut changed = BTreeMap::new();
+        let mut count = 0;
+        let mut of = 0;
         for slice in std::iter::successors(Some(read(None)), |slice| Some(read(Some(slice.last.as_ref()?)))) {
             of += slice.conflicts;
             for (now, mut then) in slice.changed {
@@ -138,7 +140,8 @@ pub fn conflicts_of(
 ) -> (Vec<Conflict>, Option<String>) {
     let now_ms = node.now().wall_ms;
     let replica = node.inner.replica.read();
-    let (all, after) = (replica.conflicts(), filter.after.as_deref());
+    let all = replica.conflicts();
+    let after = filter.after.as_deref();
     let listed: Box<dyn Iterator<Item = &Conflict>> = match filter.status {
         Some(status) => Box::new(all.with_status(status, after)),
         None => Box::new(all.above(after)),

@@ -123,7 +123,8 @@ impl Partitions {
             if let Some(action) = action.filter(|_| !request.dry_run)
                 && let Some(cause) = self.carry_out(action, request.by.as_deref().unwrap_or("api")).await?
             {
-                (item.outcome, item.cause) = (ClashOutcome::Refused, Some(cause));
+                item.outcome = ClashOutcome::Refused;
+                item.cause = Some(cause);
             }
             items.push(item);
         }
@@ -144,8 +145,10 @@ impl Partitions {
         let since = HybridTime::from_ms(of.from_ms);
         let at =
             |time| Some(view.with_removals(since, time)).filter(Past::is_complete).ok_or(PartitionError::Incomplete);
-        let (past, split) = (at(HybridTime::end_of_ms(of.until_ms))?, Split::new(of, view.replica_table()));
-        let (mut items, mut bytes) = (Vec::new(), 0);
+        let past = at(HybridTime::end_of_ms(of.until_ms))?;
+        let split = Split::new(of, view.replica_table());
+        let mut items = Vec::new();
+        let mut bytes = 0;
         for read in past.documents(selection) {
             let (name, document) = read?;
             let is_wanted = |address: &Address| {
@@ -165,7 +168,8 @@ impl Partitions {
             for conflict in conflicts {
                 let omitted = schema.fields.keys().filter(|field| schema.names(field).any(is_omitted));
                 let omitted = omitted.map(ToString::to_string).collect();
-                let (address, schema) = (address.clone(), schema.clone());
+                let address = address.clone();
+                let schema = schema.clone();
                 items.push(Found { address, document: document.clone(), schema, omitted, conflict });
             }
             if items.len() >= PAGE_LEN || bytes >= PAGE_BYTES {
@@ -178,7 +182,8 @@ impl Partitions {
     /// Refuses a conflict of the report if one of its values is stamped after the partition. The state at the end of
     /// the partition lacks this value, so that state does not show the conflict.
     fn late_conflicts(&self, of: &Partition) -> Vec<ResolvedClash> {
-        let (replica, end) = (self.node.inner.replica.read(), HybridTime::end_of_ms(of.until_ms));
+        let replica = self.node.inner.replica.read();
+        let end = HybridTime::end_of_ms(of.until_ms);
         let refusal = |reported: &PartitionConflict| {
             // The id depends on the values. So if the conflict is still listed, nobody has written the field since.
             let conflict = replica.conflicts().get(&reported.id).filter(|conflict| conflict.field.is_some())?;
@@ -204,7 +209,8 @@ impl Partitions {
 
     /// Compares a conflict with the present document. The action fails if the document changes before it runs.
     fn plan_resolution(&self, found: &Found, side: Option<usize>) -> (ResolvedClash, Option<Action>) {
-        let (name, WriteConflict { register, writes }) = (found.address.as_str(), &found.conflict);
+        let name = found.address.as_str();
+        let WriteConflict { register, writes } = &found.conflict;
         let field = register.as_ref().map(Register::name);
         let kept = writes.iter().find(|write| side.is_none_or(|side| write.side == side));
         let replica = self.node.inner.replica.read();
@@ -228,7 +234,9 @@ impl Partitions {
             Some((listed, dot)) => Action::Resolve(listed.id.clone(), Resolution::Choose(dot)),
             None => Action::Write(self.overrule(found, after.clone(), etag)),
         });
-        let (document, side, cause) = (name.to_owned(), kept.map(|kept| kept.side + 1), cause.map(str::to_owned));
+        let document = name.to_owned();
+        let side = kept.map(|kept| kept.side + 1);
+        let cause = cause.map(str::to_owned);
         (ResolvedClash { document, field, outcome, side, before, after, cause }, action)
     }
 
@@ -243,7 +251,8 @@ impl Partitions {
             (Some(Register { field, key: Some(key) }), None) => WriteBody::Edits(vec![Edit::UnsetKey { field, key }]),
             (Some(Register { field, key: None }), None) => WriteBody::Edits(vec![Edit::Unset { field }]),
         };
-        let (create_only, if_match) = (etag.is_none(), etag.map(|tag| IfMatch::Tags(vec![tag])));
+        let create_only = etag.is_none();
+        let if_match = etag.map(|tag| IfMatch::Tags(vec![tag]));
         let missing = if found.conflict.register.is_none() { Missing::Create } else { Missing::Refuse };
         DocumentWrite { address: found.address.clone(), body, if_match, create_only, missing, diff: false }
     }

@@ -85,8 +85,10 @@ impl Conflicts {
         let found = {
             let replica = self.node.inner.replica.read_intact()?;
             replica.conflicts().get(id).cloned().map(|conflict| {
-                let (document, value) = (&conflict.document, chosen(&replica, &conflict, resolution)?);
-                let (etag, contested) = (etag_of(&replica, document), contested(&replica, document));
+                let document = &conflict.document;
+                let value = chosen(&replica, &conflict, resolution)?;
+                let etag = etag_of(&replica, document);
+                let contested = contested(&replica, document);
                 Ok::<_, ResolveError>((conflict, value, etag, contested))
             })
         };
@@ -139,7 +141,8 @@ impl Conflicts {
             etag_of(&replica, &decision.document)
         };
         let values = decision.siblings.iter().map(|sibling| sibling.value.clone()).collect();
-        let (document, field) = (decision.document.clone(), decision.field.clone());
+        let document = decision.document.clone();
+        let field = decision.field.clone();
         let change = if is_knowledge_conflict(&document) {
             Change::Set(knowledge::reopening(id))
         } else {
@@ -237,7 +240,8 @@ impl Conflicts {
         let schema = self.node.schema_of(address.collection());
         let register = schema.current_register(register);
         let (field, key) = path::split(&register);
-        let (field, key) = (field.into_owned(), key.map(str::to_owned));
+        let field = field.into_owned();
+        let key = key.map(str::to_owned);
         // A decision or a ledger row of version 0.2 has no quotes around a field with a dot.
         if key.is_some() {
             let fields = self.node.read(&address)?.document.map(|resolved| resolved.view.fields).unwrap_or_default();

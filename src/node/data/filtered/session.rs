@@ -152,7 +152,8 @@ impl Session {
     /// Starts a scan of all documents. The position in the ring is taken first, so the ring has every change that the
     /// scan may miss.
     fn start_scan(&mut self, node: &DataNode) {
-        (self.count, self.scan) = (node.inner.ring.count(), Scan::Mirror(None));
+        self.count = node.inner.ring.count();
+        self.scan = Scan::Mirror(None);
     }
 
     /// Takes the result of a [`Progress::Search`].
@@ -166,16 +167,19 @@ impl Session {
         let Interest { names, filter, may_read, .. } = &self.interest;
         let is_wanted = names.matches(&name) && may_read(&name);
         let Some(address) = Address::parse(&name).ok().filter(|_| is_wanted) else { return Ok(None) };
-        let (id, document) = (address.id().to_owned(), node.read(&address)?.document);
-        let (deleted, spent) = (document.is_none(), Spent::default());
+        let id = address.id().to_owned();
+        let document = node.read(&address)?.document;
+        let deleted = document.is_none();
+        let spent = Spent::default();
         let test = |resolved: &ResolvedDocument| {
-            let (fields, schema) =
-                ((address.collection(), &*id, &resolved.view.fields), node.schema_of(address.collection()));
+            let fields = (address.collection(), &*id, &resolved.view.fields);
+            let schema = node.schema_of(address.collection());
             filter.test_within(&WithDefaults(&WithFormerNames(&fields, &schema)), &spent)
         };
         let document = document.filter(|resolved| test(resolved) == Ok(true));
         self.steps = spent.steps().max(self.steps * 7 / 8);
-        let (before, hash) = (self.mirror.hash_of(&name), document.as_ref().map(hash_of));
+        let before = self.mirror.hash_of(&name);
+        let hash = document.as_ref().map(hash_of);
         let event = match document {
             _ if before == hash => return Ok(None),
             None => FilterEvent::Leave { id, deleted },

@@ -61,7 +61,8 @@ pub(super) struct Reader {
 
 impl Reader {
     pub fn of_new(node: &DataNode, session: Session) -> Self {
-        let (session, mut all) = (Arc::new(Mutex::new(session)), node.state.filtered.all.lock());
+        let session = Arc::new(Mutex::new(session));
+        let mut all = node.state.filtered.all.lock();
         // The id is random, so that a position of another node or run finds no session. No session has the id 0.
         let id = loop {
             let id = rand::random_range(1..=u32::MAX);
@@ -93,7 +94,8 @@ impl Drop for Reader {
 impl Table {
     fn release(&mut self, id: u32) {
         let Some(kept) = self.by_id.get_mut(&id) else { return };
-        (kept.readers, kept.idle_since) = (kept.readers - 1, Instant::now());
+        kept.readers = kept.readers - 1;
+        kept.idle_since = Instant::now();
         if kept.readers == 0 {
             self.idle.insert((kept.idle_since, id));
         }

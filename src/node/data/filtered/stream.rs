@@ -155,7 +155,8 @@ async fn advance(
     resumes: u64,
     filter: &Filter,
 ) -> Option<Result<Progress, WatchError>> {
-    let (session, open) = (reader.session.clone(), open.clone());
+    let session = reader.session.clone();
+    let open = open.clone();
     let step = move |node: &DataNode| with_session(&session, resumes, |session| session.advance(node, &open));
     if filter.is_native() {
         return step(&reader.node);

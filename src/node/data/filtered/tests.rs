@@ -144,7 +144,8 @@ async fn at_the_memory_limit_broken_watches_go_first_and_then_a_watch_fails() {
 #[tokio::test]
 async fn a_long_filter_counts_against_the_memory_limit_until_its_watch_is_forgotten() {
     let node = Node::builder().start().await.unwrap();
-    let (long, documents) = (format!("s != '{}'", "x".repeat(525)), &node.data().state.filtered.usage.documents);
+    let long = format!("s != '{}'", "x".repeat(525));
+    let documents = &node.data().state.filtered.usage.documents;
     documents.fetch_add(WATCHED_MAX - 1, Ordering::Relaxed);
     let mut first = watch(&node, &long, None).unwrap();
     let synced = expect(&mut first, &["synced 0"]).await;

@@ -71,7 +71,8 @@ struct Cursor {
 impl Cursors {
     /// Returns the id of the new cursor.
     pub fn open(&self, owner: String, order: Order) -> u64 {
-        let (id, bytes) = (rand::random(), owner.len() + bytes_of(&order));
+        let id = rand::random();
+        let bytes = owner.len() + bytes_of(&order);
         let mut open = self.open.lock();
         open.push_back(Cursor { id, owner, order: Arc::new(order), bytes, used: Instant::now() });
         make_room(&mut open);
@@ -93,7 +94,8 @@ impl Cursors {
         let mut open = self.open.lock();
         let cursor = open.iter_mut().rfind(|cursor| cursor.id == id)?;
         if !cursor.order.is_complete {
-            (cursor.order, cursor.bytes) = (Arc::new(order), cursor.owner.len() + bytes);
+            cursor.order = Arc::new(order);
+            cursor.bytes = cursor.owner.len() + bytes;
         }
         let order = cursor.order.clone();
         make_room(&mut open);
@@ -136,7 +138,8 @@ mod tests {
     async fn first_pages_push_out_each_other_but_not_a_list_in_use() {
         let cursors = Cursors::default();
         let open = || cursors.open("query".to_owned(), Order { names: Vec::new(), is_complete: false });
-        let (in_use, unread) = (open(), open());
+        let in_use = open();
+        let unread = open();
         cursors.complete(in_use, Order { names: vec!["a".into()], is_complete: true });
         (1..CURSORS_MAX).for_each(|_| _ = open());
         assert!(cursors.get(unread, "query").is_none() && cursors.get(in_use, "another query").is_none());

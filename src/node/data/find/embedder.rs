@@ -170,7 +170,8 @@ impl Embedder {
         if let Some(key) = key {
             request = request.bearer_auth(key);
         }
-        let (mut response, mut body) = (request.send().await.map_err(cause)?, Vec::new());
+        let mut response = request.send().await.map_err(cause)?;
+        let mut body = Vec::new();
         if !response.status().is_success() {
             // The body may quote the key, or the text of another client.
             return Err(format!("it answered {} for the model {model}", response.status()));

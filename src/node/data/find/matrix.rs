@@ -110,7 +110,9 @@ pub(super) struct Ranking {
 
 impl Matrix {
     fn new(collection: &str, field: &str) -> Self {
-        let (collection, field, updater) = (collection.to_owned(), field.to_owned(), Arc::new(Semaphore::new(1)));
+        let collection = collection.to_owned();
+        let field = field.to_owned();
+        let updater = Arc::new(Semaphore::new(1));
         Self { collection, field, updater, progress: Mutex::default(), rows: RwLock::default() }
     }
 
@@ -152,7 +154,8 @@ impl Matrix {
         let mut tail = rows.range::<str, _>((Bound::Included(near_end.as_str()), Bound::Unbounded));
         let end = tail.find(|(name, _)| !name.starts_with(scope));
         let end = end.map_or(Bound::Unbounded, |(name, _)| Bound::Excluded(&**name));
-        let (mut bounds, mut misfit) = (Vec::new(), None);
+        let mut bounds = Vec::new();
+        let mut misfit = None;
         for (name, Row { embeddings, .. }) in rows.range::<str, _>((Bound::Included(scope), end)) {
             match embeddings.as_ref().ok().and_then(|embeddings| probe.bound(embeddings)) {
                 Some(bound) => bounds.push((bound, name)),

@@ -32,7 +32,8 @@ impl Walk<'_> {
         let list = |part, text: &Option<String>| {
             text.as_deref().map_or(Ok(Vec::new()), Column::parse_list).map_err(|error| self.refuse(part, error))
         };
-        let (sort, select) = (list("sort", &query.sort)?, list("select", &query.select)?);
+        let sort = list("sort", &query.sort)?;
+        let select = list("select", &query.select)?;
         let count_by = list("count_by", &query.count_by)?;
         if select.iter().chain(&count_by).any(|column| column.descending) {
             return Err(FindError::Combination("a minus before a field is only for sorting: remove it"));
@@ -59,9 +60,11 @@ impl Walk<'_> {
         ] {
             unknown.extend(columns.iter().filter_map(|column| Some((part, text, column.mention.as_ref()?))));
         }
-        let (declared, schema) = (self.declared(), self.node.schema_of(self.collection));
+        let declared = self.declared();
+        let schema = self.node.schema_of(self.collection);
         unknown.retain(|(_, _, mention)| !declared.contains(schema.current_name(&mention.field)));
-        let (selection, mut has_documents) = (self.selection(None), false);
+        let selection = self.selection(None);
+        let mut has_documents = false;
         let mut slices = self.slices(&selection, &[]);
         while let Some(&(part, text, mention)) = unknown.first() {
             let Some(slice) = slices.next().transpose()? else {
@@ -85,7 +88,8 @@ impl Walk<'_> {
         let Some(mut check) = self.filter.as_ref().map(Filter::type_check).filter(|check| !check.is_done()) else {
             return Ok(());
         };
-        let (selection, mut count) = (self.selection(None), 0);
+        let selection = self.selection(None);
+        let mut count = 0;
         self.read(self.slices(&selection, &[]), &mut |_, reader| {
             check.see(reader);
             count += 1;
@@ -108,7 +112,8 @@ impl Walk<'_> {
 
     /// Adds the fields that exist to an error.
     fn refuse(&self, part: &'static str, error: QueryError) -> FindError {
-        let (selection, mut fields) = (self.selection(None), BTreeSet::new());
+        let selection = self.selection(None);
+        let mut fields = BTreeSet::new();
         let schema = self.node.schema_of(self.collection);
         for (_, document) in self.slices(&selection, &[]).map_while(Result::ok).flatten().take(SAMPLE_DOCUMENTS) {
             for name in field_names(&document).map(|name| schema.current_name(name)) {

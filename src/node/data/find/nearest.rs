@@ -192,7 +192,8 @@ fn show(
     field: &str,
     columns: &[Column],
 ) -> Result<Vec<(f64, String, ResolvedDocument)>, FindError> {
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     for (score, copy) in best {
         walk.turn.check()?;
         let Some((id, mut resolved)) = walk.show(&copy) else { continue };

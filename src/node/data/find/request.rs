@@ -181,7 +181,8 @@ impl DataNode {
             }
             None => None,
         };
-        let (collection, query) = (collection.to_owned(), query.clone());
+        let collection = collection.to_owned();
+        let query = query.clone();
         self.on_thread(move |node, turn| search(node, &collection, &query, &paging, past.as_ref(), turn)).await
     }
 
@@ -196,7 +197,9 @@ impl DataNode {
         self.on_watch_thread(true, move |node, turn| {
             let (collection, prefix) = prefix.split_once('/').unwrap_or_default();
             let walk = Walk::new(node, collection, prefix, None, turn);
-            let (start, mut names, mut next) = (Instant::now(), Vec::new(), None);
+            let start = Instant::now();
+            let mut names = Vec::new();
+            let mut next = None;
             walk.each_within(after.as_deref(), &walk.restrictions(&filter), &mut |(name, _), reader| {
                 // The filter must not see other documents: its running time would reveal their values.
                 if pattern.matches(name) && may_read(name) && filter.test(&WithDefaults(reader)) == Ok(true) {
@@ -213,7 +216,8 @@ impl DataNode {
 
 /// Parses a filter, and checks its field names against the documents whose ids start with `prefix`.
 pub async fn check_filter(node: &DataNode, collection: &str, prefix: &str, filter: &str) -> Result<(), FindError> {
-    let (collection, query) = (collection.to_owned(), Query { prefix: prefix.to_owned(), ..Query::filter(filter) });
+    let collection = collection.to_owned();
+    let query = Query { prefix: prefix.to_owned(), ..Query::filter(filter) };
     node.on_thread(move |node, turn| {
         let mut walk = Walk::new(node, &collection, &query.prefix, None, turn);
         let columns = walk.parse(&query)?;

@@ -139,7 +139,8 @@ fn counts_of(index: &Index) -> Option<Vec<(Key, u64)>> {
 /// siblings and whether they have expired.
 pub(super) fn select(walk: &Walk<'_>, id: &str, resolved: &mut ResolvedDocument, columns: &[Column]) {
     let ResolvedDocument { view, expired, stale, .. } = resolved;
-    let (collection, schema) = (walk.collection, walk.node.schema_of(walk.collection));
+    let collection = walk.collection;
+    let schema = walk.node.schema_of(walk.collection);
     let fields = (collection, id, &view.fields);
     let document = WithFormerNames(&fields, &schema);
     let value = |column: &Column| (column.name.clone(), column.path.read(&WithDefaults(&document)).into_owned());

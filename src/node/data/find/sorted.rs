@@ -97,7 +97,9 @@ impl Walk<'_> {
     /// The names in `first`, followed by all other documents in order.
     fn all(&self, sort: &[Column], first: &[Arc<str>]) -> Result<Order, FindError> {
         let known: BTreeSet<&str> = first.iter().map(|name| &**name).collect();
-        let (mut others, mut bytes, mut place) = (Vec::new(), 0, None);
+        let mut others = Vec::new();
+        let mut bytes = 0;
+        let mut place = None;
         self.each(None, None, &mut |(name, _), reader| {
             if !known.contains(&**name) {
                 let key = key_of(sort, reader);

@@ -61,7 +61,8 @@ async fn first_page(node: &Node, query: &Query) -> Found {
 
 /// The ids on all pages.
 async fn ids(node: &Node, query: &Query) -> Vec<String> {
-    let (mut ids, mut after) = (Vec::new(), None);
+    let mut ids = Vec::new();
+    let mut after = None;
     loop {
         let found = node.find("c", query, Paging { after, ..Paging::default() }).await.unwrap();
         ids.extend(found.items.into_iter().map(|(id, _)| id));
@@ -129,17 +130,20 @@ async fn sorts_and_counts_are_the_same_with_an_index() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_neither_repeat_nor_skip_documents_whose_values_change() {
     const DOCUMENTS: u64 = 600;
-    let (node, stop) = (node_with(DOCUMENTS).await, Arc::new(AtomicBool::new(false)));
+    let node = node_with(DOCUMENTS).await;
+    let stop = Arc::new(AtomicBool::new(false));
     let shuffle = async |node: &Node| {
         let fields = || json!({"size": rand::random::<u16>(), "stays": true});
         write(node, (0..DOCUMENTS).map(|n| put(&format!("c/{n:04}"), fields())).collect()).await;
     };
     shuffle(&node).await;
     declare(&node, json!({"index": ["size"]})).await;
-    let (writer, stopped) = (node.clone(), stop.clone());
+    let writer = node.clone();
+    let stopped = stop.clone();
     let writer = tokio::spawn(async move {
         while !stopped.load(Ordering::Relaxed) {
-            let (name, size) = (format!("c/{:04}", rand::random::<u64>() % DOCUMENTS), rand::random::<u16>());
+            let name = format!("c/{:04}", rand::random::<u64>() % DOCUMENTS);
+            let size = rand::random::<u16>();
             write(&writer, vec![put(&name, json!({"size": size, "stays": true}))]).await;
             let other = put(&format!("{name}-other"), json!({"size": size}));
             let gone = DocumentWrite::new(other.address.clone(), WriteBody::Delete);
@@ -149,7 +153,9 @@ async fn pages_neither_repeat_nor_skip_documents_whose_values_change() {
         }
     });
     for query in [Query::filter("size >= 0"), Query::default().sort("-size"), Query::filter("size >= 0").sort("size")] {
-        let (query, mut seen, mut after) = (query.limit(150), BTreeSet::new(), None);
+        let query = query.limit(150);
+        let mut seen = BTreeSet::new();
+        let mut after = None;
         loop {
             let found = node.find("c", &query, Paging { after, ..Paging::default() }).await.unwrap();
             found.items.into_iter().for_each(|(id, _)| assert!(seen.insert(id), "a document came twice"));
@@ -167,7 +173,8 @@ async fn pages_neither_repeat_nor_skip_documents_whose_values_change() {
 
 #[tokio::test]
 async fn later_pages_of_a_sort_read_only_their_own_documents_and_can_be_repeated() {
-    let (node, query) = (node_with(300).await, Query::filter("on").sort("-size").limit(10));
+    let node = node_with(300).await;
+    let query = Query::filter("on").sort("-size").limit(10);
     let page = async |query: &Query, after: &Option<String>| {
         node.find("c", query, Paging { after: after.clone(), ..Paging::default() }).await
     };
@@ -281,8 +288,10 @@ async fn a_search_stops_when_nobody_waits_for_it() {
         write(&node, (first..first + 1_000).map(|n| put(&format!("c/{n}"), json!({"l": vec![0; 200]}))).collect())
             .await;
     }
-    let (running, searcher) = (node.data().state.searches.slow.clone(), node.clone());
-    let (free, threads) = (running.available_permits(), node.data().state.searches.threads.available_permits());
+    let running = node.data().state.searches.slow.clone();
+    let searcher = node.clone();
+    let free = running.available_permits();
+    let threads = node.data().state.searches.threads.available_permits();
     // Each document takes about 10 ms, so the whole search would take far longer than this test waits.
     let slow = Query::filter("l.exists(a, l.exists(b, a != b))");
     let search = tokio::spawn(async move { searcher.find("c", &slow, Paging::default()).await });

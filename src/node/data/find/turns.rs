@@ -127,9 +127,12 @@ impl<R: Send + 'static> Run<R> {
         work: impl FnOnce(&DataNode, &Turn) -> Result<R, FindError> + Send + 'static,
     ) -> Result<Self, FindError> {
         let permit = Mutex::new(Some(take(turns).await?));
-        let (slow, is_over, is_stopped) = (node.state.searches.slow.clone(), false.into(), false.into());
+        let slow = node.state.searches.slow.clone();
+        let is_over = false.into();
+        let is_stopped = false.into();
         let turn = Arc::new(Turn { permit, slow, is_over, is_stopped, stop: Notify::new() });
-        let (node, shared) = (node.clone(), turn.clone());
+        let node = node.clone();
+        let shared = turn.clone();
         Ok(Self { turn, thread: tokio::task::spawn_blocking(move || node.if_intact(|| work(&node, &shared))?) })
     }
 

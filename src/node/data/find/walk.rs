@@ -67,7 +67,9 @@ impl<'a> Walk<'a> {
         past: Option<past::Reader<'a>>,
         turn: &'a Turn,
     ) -> Self {
-        let (scope, explanation, warning) = (format!("{collection}/{prefix}"), RefCell::default(), RefCell::default());
+        let scope = format!("{collection}/{prefix}");
+        let explanation = RefCell::default();
+        let warning = RefCell::default();
         Self { node, collection, scope, filter: None, past, turn, explanation, warning, missed_indexes: false.into() }
     }
 
@@ -104,7 +106,8 @@ impl<'a> Walk<'a> {
         let resolve = |name: &str, document: &Document| Some(show_copy(self.node, name, document)?.view);
         let mut replica_table = folkmoot_core::clock::ReplicaTable::default();
         for slice in slices {
-            let (slice, replica) = (slice?, self.node.inner.replica.read());
+            let slice = slice?;
+            let replica = self.node.inner.replica.read();
             // The table only grows. It is copied after the documents, so it has all of their replicas.
             if replica_table.len() != replica.state().replica_table().len() {
                 replica_table = replica.state().replica_table().clone();
@@ -141,14 +144,17 @@ impl<'a> Walk<'a> {
         Box::new(std::iter::from_fn(move || {
             let replica = self.lock_for(restrictions);
             let sieve = self.sieve(&replica, restrictions);
-            let (mut copies, mut cost, mut last) = (Vec::new(), 0, None);
+            let mut copies = Vec::new();
+            let mut cost = 0;
+            let mut last = None;
             for (name, number) in replica.state().numbers(&selection.prefix, after.as_deref()) {
                 if let Some((_, document)) = passes(&sieve, number).then(|| replica.state().numbered(number)).flatten()
                 {
                     cost += PAGE_COST * document.pages().len();
                     copies.push((name.clone(), document.clone()));
                 }
-                (cost, last) = (cost + 1, Some(name));
+                cost = cost + 1;
+                last = Some(name);
                 if cost >= SLICE_COST {
                     break;
                 }
@@ -199,7 +205,8 @@ impl<'a> Walk<'a> {
     }
 
     pub fn note_index(&self, path: &Path) {
-        let (indexes, name) = (&mut self.explanation.borrow_mut().indexes, path.to_string());
+        let indexes = &mut self.explanation.borrow_mut().indexes;
+        let name = path.to_string();
         indexes.extend((!indexes.contains(&name)).then_some(name));
     }
 
@@ -223,7 +230,8 @@ impl<'a> Walk<'a> {
         let mut numbers = sieve.iter().find_map(|(index, ranges)| index.lookup(ranges, LOOKUP_MAX))?;
         numbers.retain(|number| passes(&sieve, *number));
         replica.state().prefetch(&numbers);
-        let (mut copies, mut pages) = (Vec::with_capacity(numbers.len()), 0);
+        let mut copies = Vec::with_capacity(numbers.len());
+        let mut pages = 0;
         for number in numbers {
             let Some((name, document)) = replica.state().numbered(number) else { continue };
             if name.starts_with(&self.scope) && Some(&**name) > after {

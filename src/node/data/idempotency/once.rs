@@ -116,7 +116,8 @@ struct Counted<'a> {
 
 impl Drop for Counted<'_> {
     fn drop(&mut self) {
-        let (inner, scope) = (&self.node.inner, self.keyed.scope.as_str());
+        let inner = &self.node.inner;
+        let scope = self.keyed.scope.as_str();
         let is_key = matches!(self.keyed.identity, Identity::Key { .. });
         // Callers without a token are admins, and may use all keys.
         if is_key && self.keyed.is_applied() && !["", EMBEDDED].contains(&scope) {
@@ -185,7 +186,8 @@ pub async fn run_once<T, E: From<IdempotencyError>>(
 /// and the limit of that token instead.
 pub(crate) fn usage(node: &DataNode) -> (usize, usize) {
     let KeyBudget { retention: KeyRetention { age, keys_max }, shares } = &node.state.idempotency;
-    let (used, held) = (count(&node.inner.replica.read()), shares.largest(node.inner.started.elapsed(), *age));
+    let used = count(&node.inner.replica.read());
+    let held = shares.largest(node.inner.started.elapsed(), *age);
     // Each new key of the token also takes one of the free keys.
     let share_max = (held + keys_max.saturating_sub(used)).div_ceil(2).max(held);
     if held.saturating_mul(*keys_max) > used.saturating_mul(share_max) { (held, share_max) } else { (used, *keys_max) }

@@ -68,7 +68,8 @@ mod tests {
 
     #[test]
     fn a_key_counts_until_it_expires_and_then_takes_no_memory() {
-        let (shares, s) = (Shares::default(), Duration::from_secs);
+        let shares = Shares::default();
+        let s = Duration::from_secs;
         for (token, now) in [("a", 0), ("a", 5), ("a", 100), ("b", 100)] {
             shares.add(token, s(now), s(640));
         }

@@ -84,7 +84,8 @@ async fn concurrent_repeats_of_a_large_write_are_applied_once() {
     let large = json!({ "a": vec![0; 50_000] }).as_object().unwrap().clone();
     let writes = vec![DocumentWrite::new(Address::new("docs", "1").unwrap(), WriteBody::Put(large)), increment(1)];
     let repeats = (0..8).map(|_| {
-        let (node, writes) = (node.clone(), writes.clone());
+        let node = node.clone();
+        let writes = writes.clone();
         tokio::spawn(async move { node.write_once(&"k".parse().unwrap(), writes, Durability::Local).await.unwrap() })
     });
     let receipts = futures::future::try_join_all(repeats).await.unwrap();
@@ -105,7 +106,8 @@ async fn at_the_limit_new_keys_are_refused_and_old_keys_still_work() {
 #[tokio::test]
 async fn a_watch_and_the_counts_leave_out_records() {
     let node = Node::builder().start().await.unwrap();
-    let (before, mut changes) = (node.cluster().status().documents, node.watch("", None).unwrap());
+    let before = node.cluster().status().documents;
+    let mut changes = node.watch("", None).unwrap();
     incr(&node, "a", 1).await.unwrap();
     let last = DocumentWrite { address: Address::new("stats", "last").unwrap(), ..increment(1) };
     node.write(vec![last], Durability::Local).await.unwrap();

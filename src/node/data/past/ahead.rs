@@ -16,7 +16,8 @@ impl History {
     /// Returns the latest stamp that can be trusted. A write with a later stamp may really have been made before `at`.
     /// Call this function after the writes were read, so that new writes do not count.
     pub(super) fn last_trusted_stamp(&self, at: HybridTime) -> Result<HybridTime, PastError> {
-        let (present, wall_ms) = (self.present()?, self.node.wall_ms());
+        let present = self.present()?;
+        let wall_ms = self.node.wall_ms();
         let skew_ms = self.node.inner.replica.read().config().max_clock_skew_ms;
         let [wall, plausible] = [wall_ms, wall_ms.saturating_add(skew_ms)].map(HybridTime::end_of_ms);
         // After the host's clock was set back, this node's stamps stay ahead. They are still in the right order. So if

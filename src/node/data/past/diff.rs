@@ -21,7 +21,8 @@ type Pair = (String, [Document; 2]);
 /// Pairs the documents of two states by name. Skips documents that have the same writes in both. Also skips the
 /// records of idempotency keys: a restore must not let a repeat count again.
 pub(super) fn differing(a: Documents<'_>, b: Documents<'_>) -> impl Iterator<Item = Result<Pair, ArchiveError>> {
-    let (mut a, mut b) = (a.peekable(), b.peekable());
+    let mut a = a.peekable();
+    let mut b = b.peekable();
     let pairs = std::iter::from_fn(move || {
         let order = match (a.peek(), b.peek()) {
             (None, None) => return None,
@@ -52,7 +53,8 @@ impl History {
         to: &Moment,
         limit: usize,
     ) -> Result<Diff, PastError> {
-        let (from, to) = (self.state_at(selection, from).await?, self.state_at(selection, to).await?);
+        let from = self.state_at(selection, from).await?;
+        let to = self.state_at(selection, to).await?;
         let mut page = Diff { items: Vec::new(), next: None, from: from.coverage.clone(), to: to.coverage.clone() };
         let parts = block_in_place(|| from.differing_from(&to, selection))?;
         let states = [&from, &to];
@@ -67,7 +69,8 @@ impl History {
             let mut bytes = 0;
             for pair in parts.iter().flat_map(|part| differing(from.documents(part), to.documents(part))) {
                 let (name, [a, b]) = pair?;
-                let (before, after) = (fields(&name, &a), fields(&name, &b));
+                let before = fields(&name, &a);
+                let after = fields(&name, &b);
                 let Some(diff) = DocumentDiff::between(&name, before.as_ref(), after.as_ref()) else { continue };
                 if page.items.len() >= limit || bytes >= PAGE_BYTES_MAX {
                     page.next = page.items.last().map(|last| last.document.clone());

@@ -40,7 +40,10 @@ impl History {
         let until = after.map_or(HybridTime::MAX, |(at, _)| at.0);
         block_in_place(|| {
             let changes = view.newest_changes(selection, from..=until, is_wanted, limit.saturating_add(1))?;
-            let (mut items, mut bytes, mut last, began) = (Vec::new(), 0, None, Instant::now());
+            let mut items = Vec::new();
+            let mut bytes = 0;
+            let mut last = None;
+            let began = Instant::now();
             for (index, writes) in changes.chunk_by(|a, b| a.at == b.at && a.document == b.document).enumerate() {
                 if last.is_some() && (index >= limit || bytes >= PAGE_BYTES_MAX || began.elapsed() >= PAGE_TIME_MAX) {
                     return Ok(RecentChanges { items, next: last, coverage });

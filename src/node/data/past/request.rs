@@ -33,7 +33,9 @@ impl History {
         let unreached = self.catch_up_with_live_members().await;
         let past = self.state_at(&selection, &moment).await?;
         block_in_place(|| self.check_restore(request, &selection, &past))?;
-        let (node, dry_run, force) = (self.node.clone(), request.dry_run, request.force);
+        let node = self.node.clone();
+        let dry_run = request.dry_run;
+        let force = request.force;
         let work = move || {
             let restore = Restore { node, selection, state: &past, past: past.reader(), unreached, force };
             if dry_run { restore.preview() } else { restore.run() }

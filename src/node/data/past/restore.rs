@@ -83,7 +83,8 @@ impl Restore<'_> {
     pub fn run(&self) -> Result<RestoreReport, PastError> {
         // Copy the live state first. Otherwise the restore could delete a document that is newer than `undo_at`.
         let live: Vec<_> = live_documents(&self.node, &self.selection).collect();
-        let (at, undo_at) = (self.state.coverage.at, Time(self.node.history().present()?));
+        let at = self.state.coverage.at;
+        let undo_at = Time(self.node.history().present()?);
         tracing::info!(documents = ?self.selection.prefix, %at, %undo_at, "restore started");
         let mut report = RestoreReport { undo_at: Some(undo_at), ..self.empty_report() };
         if let Err(cause) = self.write_all(self.steps(live.into_iter()), &mut report) {
@@ -96,7 +97,8 @@ impl Restore<'_> {
     }
 
     fn empty_report(&self) -> RestoreReport {
-        let (coverage, unreached_members) = (self.state.coverage.clone(), self.unreached.names.clone());
+        let coverage = self.state.coverage.clone();
+        let unreached_members = self.unreached.names.clone();
         RestoreReport { coverage, unreached_members, ..RestoreReport::default() }
     }
 
@@ -120,7 +122,8 @@ impl Restore<'_> {
         let omitted = omitted.flat_map(|field| schema.names(field)).map(str::to_owned).collect();
         let is_named = !self.selection.prefix.is_empty();
         let comparison = Comparison { address: &address, schema: &schema, past, live, omitted: &omitted, is_named };
-        let (Target { fields: target, kept }, refusal) = (comparison.target(), comparison.refusal());
+        let Target { fields: target, kept } = comparison.target();
+        let refusal = comparison.refusal();
         let diff = DocumentDiff::between(name, live.map(|live| &live.fields), target.as_ref());
         if diff.is_none() && kept.is_empty() {
             return Ok(None);
@@ -134,7 +137,8 @@ impl Restore<'_> {
         let etag = resolved[1].as_ref().map(|live| live.etag.clone());
         // A batch has one stamp. So a document with a future stamp would give the others such a stamp too.
         let is_alone = is_ahead || live.is_some_and(|live| !live.siblings.is_empty());
-        let (live, bytes) = (live.map(|live| live.fields.clone()), both.iter().map(Document::bytes).sum());
+        let live = live.map(|live| live.fields.clone());
+        let bytes = both.iter().map(Document::bytes).sum();
         let live = live.unwrap_or_default();
         let mut step = Step { address, etag, live, target, diff, left_alone: None, omitted, is_alone, bytes };
         match refusal {
@@ -327,7 +331,8 @@ impl Step {
 
 /// Takes up to `limit` steps, and fewer if their documents are large.
 fn take(steps: &mut impl Iterator<Item = Result<Step, PastError>>, limit: usize) -> Result<Vec<Step>, PastError> {
-    let (mut taken, mut bytes) = (Vec::new(), 0);
+    let mut taken = Vec::new();
+    let mut bytes = 0;
     while taken.len() < limit && bytes < PAGE_BYTES_MAX {
         let Some(step) = steps.next().transpose()? else { break };
         bytes += step.bytes;
@@ -368,12 +373,14 @@ mod tests {
         for name in names {
             put(&node, name, json!({ "v": "good" })).await;
         }
-        let (selection, at) = (Selection::prefix("c/"), now(&node));
+        let selection = Selection::prefix("c/");
+        let at = now(&node);
         for name in names {
             put(&node, name, json!({ "v": "bad" })).await;
         }
         let state = node.history().state_at(&selection, &at.parse().unwrap()).await.unwrap();
-        let (past, unreached) = (state.reader(), Unreached::default());
+        let past = state.reader();
+        let unreached = Unreached::default();
         let restore = Restore { node: node.data().clone(), selection, state: &state, past, unreached, force: false };
         let mut batch = take(&mut restore.steps(live_documents(node.data(), &restore.selection)), 2).unwrap();
         put(&node, "c/busy", json!({ "v": "bad", "paid": true })).await;
@@ -384,7 +391,8 @@ mod tests {
         );
         assert!(batch[0].left_alone.as_ref().unwrap().reason.contains("changed during the restore"));
 
-        let (step, mut report) = (&mut batch[1], RestoreReport::default());
+        let step = &mut batch[1];
+        let mut report = RestoreReport::default();
         let address = step.address.clone();
         step.fail(&ImportError::Contended(address.clone()).after_write(&address)).unwrap();
         report.left_alone = vec![step.left_alone_entry("another reason".to_owned()); LISTED_MAX];

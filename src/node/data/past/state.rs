@@ -136,7 +136,8 @@ impl Reader<'_> {
 
     /// Reads up to `limit` existing documents. The second result is true if more follow.
     fn page(&self, selection: &Selection, limit: usize) -> Result<(Vec<(String, ResolvedDocument)>, bool), PastError> {
-        let (mut items, mut bytes) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut bytes = 0;
         for found in self.documents(selection) {
             let (name, document) = found?;
             if exists(&document) && (items.len() >= limit || bytes >= PAGE_BYTES_MAX) {
@@ -266,7 +267,8 @@ pub(super) fn live_documents(node: &DataNode, selection: &Selection) -> impl Ite
 
 /// Reads a document that is not part of the replica. Returns `None` if it is deleted.
 pub(crate) fn show_copy(node: &DataNode, name: &str, document: &Document) -> Option<ResolvedDocument> {
-    let (now, replica) = (node.now(), node.inner.replica.read());
+    let now = node.now();
+    let replica = node.inner.replica.read();
     let Some(copied) = copy_if_large(&replica, name, document) else { return show(&replica, name, document, now) };
     drop(replica);
     node.show_copied(&copied, now)

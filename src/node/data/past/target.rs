@@ -62,7 +62,8 @@ impl Comparison<'_> {
         let names: BTreeSet<String> = self.views().flat_map(|view| view.fields.keys()).cloned().collect();
         let mut kept = Vec::new();
         for name in names {
-            let (old, live) = (wanted.remove(&name), self.live.and_then(|live| live.fields.get(&name)));
+            let old = wanted.remove(&name);
+            let live = self.live.and_then(|live| live.fields.get(&name));
             let (value, reason) = match self.protection(&name) {
                 Some(reason) => (live.cloned(), reason),
                 None if old.as_ref() != past.fields.get(&name) => (old, "a restore does not start a VM"),

@@ -37,7 +37,8 @@ async fn read_at(node: &Node, name: &str, at: &str) -> (Value, Coverage) {
 }
 
 async fn restore(node: &Node, documents: &str, at: &str, force: bool) -> Result<RestoreReport, PastError> {
-    let (documents, at) = (documents.to_owned(), at.to_owned());
+    let documents = documents.to_owned();
+    let at = at.to_owned();
     node.history().restore(&RestoreRequest { documents, at, force, ..RestoreRequest::default() }).await
 }
 
@@ -138,7 +139,8 @@ async fn after_a_jump_of_the_clock_a_restore_deletes_no_older_document() {
     let node = Node::builder().start().await.unwrap();
     jump(&node);
     put(&node, "c/older", json!({ "v": 1 })).await;
-    let (by_wall, by_stamp) = (Time(HybridTime::end_of_ms(node.wall_ms())).to_string(), now(&node));
+    let by_wall = Time(HybridTime::end_of_ms(node.wall_ms())).to_string();
+    let by_stamp = now(&node);
     put(&node, "c/newer", json!({ "v": 1 })).await;
     assert!(!read_at(&node, "c/older", &by_wall).await.1.complete);
     assert_eq!(left_alone(&restore(&node, "c/", &by_wall, false).await.unwrap()), ["c/newer", "c/older"]);

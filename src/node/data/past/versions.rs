@@ -75,8 +75,10 @@ impl History {
         let changes = view.newest_changes(&Selection::document(name), HybridTime(0)..=until, |_, _| true, limit)?;
         // If only a later base has the newest write, the state at the time of this write lacks it.
         let newest = changes.first().map(|newest| newest.at).filter(|at| view.at(*at).is_complete());
-        let (mut fields, mut bytes) = (fields_at(newest.unwrap_or(until))?, 0);
-        let (versions, mut read) = (Vec::from_iter(changes.chunk_by(|a, b| a.at == b.at)), VecDeque::new());
+        let mut fields = fields_at(newest.unwrap_or(until))?;
+        let mut bytes = 0;
+        let versions = Vec::from_iter(changes.chunk_by(|a, b| a.at == b.at));
+        let mut read = VecDeque::new();
         for (number, writes) in versions.iter().enumerate() {
             let at = writes[0].at;
             until = previous(at);
@@ -105,7 +107,8 @@ impl History {
         } else if fields.is_some() {
             // The document is older than the history. Its first known state needs a time too.
             let at = until.min(page.coverage.at.0);
-            let (diff, complete) = (DocumentDiff::between(name, None, fields.as_ref()), view.at(at).is_complete());
+            let diff = DocumentDiff::between(name, None, fields.as_ref());
+            let complete = view.at(at).is_complete();
             page.items.push(DocumentVersion { at: Time(at), by: Vec::new(), fields, diff, written: None, complete });
         }
         Ok(())
@@ -156,7 +159,9 @@ pub async fn replay_of(
     from: &Moment,
 ) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
     let names = NamePattern::new(prefix);
-    let (node, selection, from) = (node.clone(), Selection::prefix(names.start()), node.history().time_of(from).await?);
+    let selection = Selection::prefix(names.start());
+    let from = node.history().time_of(from).await?;
+    let node = node.clone();
     let is_wanted = move |name: &str| names.matches(name) && is_wanted(name);
     let (view, mut coverage) = node.history().view_at(&selection, from, from).await?;
     // A replay needs every later time too.
@@ -191,7 +196,9 @@ fn read_versions(
     times: impl Iterator<Item = HybridTime>,
     until: HybridTime,
 ) -> Result<VecDeque<Document>, PastError> {
-    let (mut versions, mut bytes, mut kept) = (VecDeque::<Document>::new(), 0, None::<Timeline>);
+    let mut versions = VecDeque::<Document>::new();
+    let mut bytes = 0;
+    let mut kept = None::<Timeline>;
     for at in times {
         let timeline = kept.take().filter(|timeline| timeline.reaches(view, at));
         let timeline = timeline.map_or_else(|| view.timeline(name, at, until, TIMELINE_BYTES_MAX), Ok)?;
@@ -243,7 +250,8 @@ impl Timelines {
 
 /// A document with only the values of this stamp. It is visible, even if the original is deleted or expired.
 fn only_written_at(document: &Document, at: HybridTime) -> Document {
-    let (mut written, mut existence) = (Document::default(), Vec::new());
+    let mut written = Document::default();
+    let mut existence = Vec::new();
     for cell in document.cells().filter(|cell| cell.key != MARK_KEY) {
         let mut packed = Vec::new();
         for entry in cell.valued().filter(|entry| entry.at == at) {

@@ -23,7 +23,8 @@ impl History {
     /// node. A program that deletes unused data must measure ages at that time, because a later use may still arrive.
     /// `None` if the node has not heard of some member since its start.
     pub async fn horizon(&self) -> Option<Duration> {
-        let (inner, asked_ms) = (&self.node.inner, self.node.inner.now().wall_ms);
+        let inner = &self.node.inner;
+        let asked_ms = self.node.inner.now().wall_ms;
         inner.wait_until(START_WAIT, || inner.replica.read().membership().synced(inner.now()).is_some()).await;
         self.catch_up_with_members(HybridTime::end_of_ms(asked_ms), READ_WAIT).await;
         let replica = inner.replica.read_intact().ok()?;
@@ -34,7 +35,8 @@ impl History {
 
     /// Starts the history with the present state. After a restore, no peer has the ops that led to this state.
     pub(crate) async fn begin(&self) {
-        let (inner, archive) = (&self.node.inner, &self.node.inner.effects.history.archive);
+        let inner = &self.node.inner;
+        let archive = &self.node.inner.effects.history.archive;
         let Ok(snapshot) = inner.replica.read_intact().map(|replica| replica.base_snapshot()) else { return };
         let snapshot = block_in_place(|| snapshot.finish());
         let at = snapshot.latest.min(HybridTime::end_of_ms(inner.now().wall_ms));
@@ -49,7 +51,8 @@ impl History {
     /// A view of the history that includes all writes so far. Read only the selected documents from it. A node without
     /// history looks for a peer whose history reaches back to `from`.
     pub(crate) async fn view(&self, selection: &Selection, from: HybridTime) -> Result<View, ArchiveError> {
-        let (inner, Archiver { archive, requests, .. }) = (&self.node.inner, &self.node.inner.effects.history);
+        let inner = &self.node.inner;
+        let Archiver { archive, requests, .. } = &self.node.inner.effects.history;
         let clock = inner.replica.read().state().clock().clone();
         let _ = inner.with_replica(Replica::commit_now);
         let _ = inner.wait_durable(|| inner.replica.read().disk().durable().covers_all(&clock), READ_WAIT).await;

@@ -217,7 +217,8 @@ impl DataNode {
         let (copies, snapshot) = {
             let replica = self.inner.replica.read();
             let copy = |write: &DocumentWrite| {
-                let (name, schema) = (write.address.as_str(), replica.schemas().of(write.address.collection()).0);
+                let name = write.address.as_str();
+                let schema = replica.schemas().of(write.address.collection()).0;
                 let document = write.reads_the_document().then(|| replica.state().document(name)).flatten();
                 let copied = document.map(|document| Copied::new(&replica, name, document));
                 (replica.state().is_visible(name), schema.clone(), copied)
@@ -241,7 +242,8 @@ impl DataNode {
         now: Now,
     ) -> Result<Applied, WriteError> {
         self.check_step(replica, transaction)?;
-        let (writes, awaited) = (&transaction.writes[..], awaited(transaction.durability));
+        let writes = &transaction.writes[..];
+        let awaited = awaited(transaction.durability);
         let Written { seq } = match plan {
             Plan::Here(drafts) => {
                 let resolved = resolve_all(writes, |n| Before::here(replica, &writes[n].address, now))?;
@@ -252,7 +254,8 @@ impl DataNode {
             }
         }?;
         self.keyed.iter().for_each(|keyed| keyed.on_applied(writes));
-        let (sessions, stable) = (replica.sessions(), self.inner.stable.read());
+        let sessions = replica.sessions();
+        let stable = self.inner.stable.read();
         let names = writes.iter().filter(|write| !write.only_counts()).map(|write| write.address.as_str());
         let mut ops = sessions.relied_on(names, &stable);
         let mut token = sessions.token_of_clock(&ops, &stable);

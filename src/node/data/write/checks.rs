@@ -268,7 +268,8 @@ mod tests {
     async fn a_sweep_removes_nothing_once_the_node_has_begun_to_leave() {
         let node = Node::builder().start().await.unwrap();
         node.write(put("docs/a", 1), Durability::Memory).await.unwrap();
-        let (leave_calls, selections) = (&node.data().inner.leave_calls, Cell::new(0));
+        let leave_calls = &node.data().inner.leave_calls;
+        let selections = Cell::new(0);
         let select = |_: &Replica, _| {
             // The second selection runs under the write lock, so the sweep has passed `check_node`.
             if selections.replace(selections.get() + 1) == 1 {

@@ -67,7 +67,8 @@ pub async fn write_each(
 /// The ids of the writes that the first attempt of a shared request has applied. Returns `None` if this node has lost
 /// the end of that attempt in a crash.
 pub fn replayed_ids(Replay { receipt, created_id }: &Replay) -> Option<Vec<Option<WriteId>>> {
-    let (record, mut seq) = (receipt.dot.as_ref()?, 0_u64);
+    let record = receipt.dot.as_ref()?;
+    let mut seq = 0_u64;
     let id_of = |distance: u64| {
         seq = seq.saturating_add(distance);
         (distance > 0).then(|| record.with_seq(seq))
@@ -78,7 +79,8 @@ pub fn replayed_ids(Replay { receipt, created_id }: &Replay) -> Option<Vec<Optio
 /// The text that [`replayed_ids`] reads. It has the distance of each seq from the one before, or 0 for a write without
 /// an id. So a write takes about two bytes of the record.
 fn ids_text(each: &[WriteOutcome]) -> String {
-    let (mut distances, mut last) = (Vec::with_capacity(each.len()), 0);
+    let mut distances = Vec::with_capacity(each.len());
+    let mut last = 0;
     for outcome in each {
         let WriteOutcome::Applied(id) = outcome else { break };
         let seq = id.as_ref().map_or(last, WriteId::seq);
@@ -105,7 +107,8 @@ fn checked(
 
 /// Waits while the store is behind. Returns false instead if that would delay an urgent write.
 async fn admit(node: &DataNode, transactions: &[Option<Transaction>]) -> Result<bool, WriteError> {
-    let (mut bytes, mut is_urgent) = (0, false);
+    let mut bytes = 0;
+    let mut is_urgent = false;
     for transaction in transactions.iter().flatten() {
         bytes += transaction.logged_bytes();
         is_urgent |= transaction.is_urgent();
@@ -152,9 +155,12 @@ fn apply_each(
     mut take_turn: impl FnMut() -> bool,
     now: Now,
 ) -> (Vec<WriteOutcome>, Option<Applied>) {
-    let (mut each, mut sum) = (Vec::with_capacity(transactions.len()), None::<Applied>);
+    let mut each = Vec::with_capacity(transactions.len());
+    let mut sum = None::<Applied>;
     // All writes together get as much time under the lock as one write may take.
-    let (drafts, mut room, mut has_turn) = (Drafts::quick(), QUICK_BYTES_MAX, true);
+    let drafts = Drafts::quick();
+    let mut room = QUICK_BYTES_MAX;
+    let mut has_turn = true;
     for transaction in transactions {
         let work = transaction.as_ref().map_or(usize::MAX, |transaction| transaction.work(replica));
         let mut outcome = WriteOutcome::Returned;
@@ -236,7 +242,8 @@ mod tests {
     #[tokio::test]
     async fn one_step_replaces_no_more_than_a_single_write_may() {
         let node = Node::builder().start().await.unwrap();
-        let (names, bytes) = (Vec::from_iter((0..20).map(|n| format!("docs/{n}"))), SHARED_WRITE_BYTES_MAX / 2);
+        let names = Vec::from_iter((0..20).map(|n| format!("docs/{n}")));
+        let bytes = SHARED_WRITE_BYTES_MAX / 2;
         for name in &names {
             write(&node, vec![put(name, json!({ "text": "x".repeat(bytes) }))]).await.token.unwrap();
         }

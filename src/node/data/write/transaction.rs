@@ -159,7 +159,8 @@ impl DataNode {
         for _ in 0..TRIES_MAX {
             let resolved = self.read(address).map_err(WriteError::from)?.document;
             let if_match = resolved.as_ref().map(|resolved| IfMatch::Tags(vec![resolved.etag.clone()]));
-            let (create_only, body) = (resolved.is_none(), change(resolved)?);
+            let create_only = resolved.is_none();
+            let body = change(resolved)?;
             let write = DocumentWrite { address: address.clone(), body, if_match, create_only, missing, diff: true };
             match self.write(vec![write], durability).await {
                 Err(WriteError::Precondition { .. }) => {}

@@ -74,7 +74,8 @@ impl ListedInstance {
 
     /// The address with the port.
     pub fn endpoint(&self) -> String {
-        let (address, port) = (self.address(), self.instance.spec.port);
+        let address = self.address();
+        let port = self.instance.spec.port;
         if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
     }
 }
@@ -160,7 +161,8 @@ impl Catalog {
         if self.positions.replace((node.changes(), node.changes())).is_none() {
             // A client may come with the index of an earlier run. Microseconds still fit into a number of JavaScript.
             self.index = node.wall_ms().saturating_mul(1_000).max(1);
-            (self.definitions_index, self.empty_index) = (self.index, self.index);
+            self.definitions_index = self.index;
+            self.empty_index = self.index;
         }
         self.read_hosts(node);
         let mut names: BTreeSet<_> = self.services.values().flat_map(|group| group.instances.keys().cloned()).collect();

@@ -166,7 +166,8 @@ impl Instances {
         if state.is_ready.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (catalog, now) = (self.catalog(), self.node.now());
+        let catalog = self.catalog();
+        let now = self.node.now();
         let is_ready = self.node.look(|replica| {
             let knows_members = replica.membership().synced(now).is_some() && catalog.hosts.is_settled(replica);
             replica.membership().has_data() && (knows_members || state.started.elapsed() >= START_WAIT_MAX)
@@ -257,7 +258,8 @@ impl Instances {
 
 /// Wakes the readers that wait for a change, and checks the instances of this node, until the node stops.
 pub(crate) async fn follow(instances: Instances) {
-    let (own, boot_ms) = (instances.clone(), instances.node.wall_ms().saturating_sub(boot_time().as_millis() as u64));
+    let own = instances.clone();
+    let boot_ms = instances.node.wall_ms().saturating_sub(boot_time().as_millis() as u64);
     run_blocking(move || own.withdraw_results_before(boot_ms)).await;
     let checks = instances.discovery.catalog.lock().own.check(instances.node.clone(), instances.prober.clone());
     let changes = either(follow_documents(&instances), follow_unwritten(&instances));
@@ -287,11 +289,14 @@ async fn follow_unwritten(instances: &Instances) {
 /// Keeps the reachability of the hosts up to date. It also keeps the catalog's positions in the ring of changes current
 /// while other documents change.
 async fn follow_hosts(instances: &Instances) {
-    let (inner, mut due) = (&instances.node.inner, tokio::time::interval(LOOK));
+    let inner = &instances.node.inner;
+    let mut due = tokio::time::interval(LOOK);
     // The time of the look at which the hosts had settled, and the changes of the members until then.
     let mut settled: Option<(Instant, u64)> = None;
     while inner.tick(&mut due).await {
-        let (activity, members, instances) = (inner.activity(), inner.member_changes(), instances.clone());
+        let activity = inner.activity();
+        let members = inner.member_changes();
+        let instances = instances.clone();
         let known = settled.filter(|(at, before)| at.elapsed() < IDLE_LOOK && *before == members);
         let look = move || {
             let settled = known.or_else(|| instances.look_at_hosts().then(|| (Instant::now(), members)));

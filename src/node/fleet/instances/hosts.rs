@@ -49,7 +49,9 @@ pub(super) struct Hosts {
 impl Hosts {
     /// Looks at the liveness of all members. Returns true if a host has changed.
     pub fn look(&mut self, replica: &Replica, now: Now) -> bool {
-        let (members, membership, now_ms) = (replica.members(), replica.membership(), now.mono_ms());
+        let members = replica.members();
+        let membership = replica.membership();
+        let now_ms = now.mono_ms();
         let down = members.present().filter(|node| membership.liveness(node) == Liveness::Down);
         let down = down.map(|node| (node, self.down.get(&node).map_or(1, |looks| DOWN_LOOKS.min(looks + 1)))).collect();
         let before = std::mem::replace(&mut self.down, down);
@@ -65,7 +67,8 @@ impl Hosts {
         let is_unreachable = |(_, looks): &(&NodeId, &u32)| **looks == DOWN_LOOKS;
         let is_same = before.iter().filter(is_unreachable).eq(self.down.iter().filter(is_unreachable))
             && (&lost, &unwritable) == (&self.lost, &self.unwritable);
-        (self.lost, self.unwritable) = (lost, unwritable);
+        self.lost = lost;
+        self.unwritable = unwritable;
         !is_same
     }
 
@@ -93,11 +96,14 @@ impl Hosts {
         let before = std::mem::take(&mut self.by_name);
         for (id, member) in members() {
             let is_shared = |host: &str| users.get(host).is_some_and(|users| users.iter().any(|user| *user != id));
-            let (name, api, region) = (member.name.clone(), member.api.clone(), member.region.clone());
+            let name = member.name.clone();
+            let api = member.api.clone();
+            let region = member.region.clone();
             let address = best_address(&member.addresses, is_shared);
             // A lost member can have the same name as its replacement.
             if self.by_name.get(&name).is_none_or(|namesake| !namesake.reachable) {
-                let (reachable, is_lost) = (self.reaches(&id), self.lost.contains(&id));
+                let reachable = self.reaches(&id);
+                let is_lost = self.lost.contains(&id);
                 let cannot_write = self.unwritable.contains(&id);
                 let host = MemberHost { id, name, address, api, region, reachable, is_lost, cannot_write };
                 self.by_name.insert(host.name.clone(), Arc::new(host));

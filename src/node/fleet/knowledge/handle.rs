@@ -151,7 +151,8 @@ impl Knowledge {
         if item.embedding.is_none()
             && let Some(vector) = try_embed(self, &item.content).await
         {
-            (item.embedding, item.model) = (Some(vector.embedding), vector.model);
+            item.embedding = Some(vector.embedding);
+            item.model = vector.model;
         }
         item.id = format!("{COLLECTION}/{}", item.id);
         self.read(move |knowledge, state| {
@@ -217,7 +218,9 @@ fn describe(knowledge: &Knowledge, state: &State, name: &str, findings: Vec<Find
         let pair_name = state.statement(name).map(|own| KnowledgeConflict::name_of([own, other]));
         let conflict =
             pair_name.and_then(|it| Some(knowledge.node.inner.replica.read().conflicts().of(&it).first()?.id.clone()));
-        let (id, document, source) = (other.id.clone(), other.document.clone(), other.sources.join(", "));
+        let id = other.id.clone();
+        let document = other.document.clone();
+        let source = other.sources.join(", ");
         Some(Finding { id, document, source, conflict, ..finding })
     };
     findings.into_iter().filter_map(describe).collect()

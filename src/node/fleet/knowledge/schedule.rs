@@ -41,7 +41,8 @@ impl Schedule {
                 Some(_) => break,
             }
         }
-        let (mut waiting, now) = (self.waiting.lock(), Instant::now());
+        let mut waiting = self.waiting.lock();
+        let now = Instant::now();
         std::iter::from_fn(move || waiting.pop(now)).take(limit).collect()
     }
 }

@@ -44,7 +44,9 @@ impl Knowledge {
                 true => Box::new(selected(knowledge, state, &filter, after).map(|(it, _)| (it, None))),
                 false => Box::new(ranked(knowledge, state, &filter, &text, vector).into_iter().skip(start)),
             };
-            let (mut items, mut last, mut bytes) = (Vec::new(), None::<&Statement>, 0);
+            let mut items = Vec::new();
+            let mut last = None::<&Statement>;
+            let mut bytes = 0;
             for (statement, cosine) in found {
                 if items.len() == limit || bytes > PAGE_BYTES_MAX {
                     let next =
@@ -54,7 +56,8 @@ impl Knowledge {
                 let mut item = shown(knowledge, state, &filter, statement);
                 item.extend(cosine.map(|cosine| ("score".to_owned(), json!(cosine))));
                 items.push(item);
-                (last, bytes) = (Some(statement), bytes + statement.content.len());
+                last = Some(statement);
+                bytes = bytes + statement.content.len();
             }
             KnowledgeListing { items, next: None }
         })
@@ -146,7 +149,8 @@ fn selected<'a>(
     after: &str,
 ) -> impl Iterator<Item = (&'a Statement, &'a Words)> + use<'a> {
     let after = after.to_owned();
-    let (item, memory) = (format!("{COLLECTION}/{after}"), filter.memory.as_ref().filter(|it| *it != COLLECTION));
+    let item = format!("{COLLECTION}/{after}");
+    let memory = filter.memory.as_ref().filter(|it| *it != COLLECTION);
     let mut parts = vec![(format!("{COLLECTION}/"), item.clone())];
     match memory.map(|memory| format!("{memory}/{ENTITIES}")) {
         Some(prefix) if after.starts_with(&prefix) && state.statement(&item).is_none() => parts = vec![(prefix, after)],

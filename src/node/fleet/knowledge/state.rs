@@ -86,7 +86,8 @@ pub(super) async fn with_state<T: Send + 'static>(
     knowledge: &Knowledge,
     work: impl FnOnce(&Knowledge, &State) -> T + Send + 'static,
 ) -> T {
-    let (knowledge, mut state) = (knowledge.clone(), knowledge.known.state.clone().lock_owned().await);
+    let mut state = knowledge.known.state.clone().lock_owned().await;
+    let knowledge = knowledge.clone();
     run_blocking(move || {
         // The first pass can read a conflict that names a statement from after its position.
         state.refresh(&knowledge);
@@ -161,7 +162,8 @@ impl State {
 
     fn refresh(&mut self, knowledge: &Knowledge) {
         let (position, changed) = knowledge.node.inner.ring.documents_since(self.position, follower(knowledge));
-        let (known, mut due) = (&knowledge.known, BTreeSet::new());
+        let known = &knowledge.known;
+        let mut due = BTreeSet::new();
         for name in changed.unwrap_or_else(|| self.all_documents(knowledge)) {
             match collection_of(&name) {
                 knowledge::DISPUTES => self.load_conflict(knowledge, &name, &mut due),
@@ -171,7 +173,8 @@ impl State {
         }
         *known.size.lock() = (self.index.len(), self.bytes);
         let is_start = self.position.replace(position).is_none();
-        let (mut due, mut delay) = (Vec::from_iter(due), turn_delay(&knowledge.node));
+        let mut due = Vec::from_iter(due);
+        let mut delay = turn_delay(&knowledge.node);
         due.sort_by_cached_key(|name| self.statements.get(name).map(|(_, (at_ms, _), _)| Reverse(*at_ms)));
         for name in due {
             known.checks.add(&name, delay);

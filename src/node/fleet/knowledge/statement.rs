@@ -47,6 +47,7 @@ pub(super) fn indexed(statement: &Statement, at_ms: u64, vector: Option<Vector>)
         memory => format!("\0{memory}"),
     };
     let Statement { confidence, urgency, priority, .. } = *statement;
-    let (id, content) = (statement.name().to_owned(), compared_text(statement));
+    let id = statement.name().to_owned();
+    let content = compared_text(statement);
     Item { id, kind, content, source: String::new(), confidence, urgency, priority, embedding, model, at_ms }
 }

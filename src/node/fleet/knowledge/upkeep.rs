@@ -56,7 +56,8 @@ async fn check_when_due(knowledge: &Knowledge) {
 
 /// Checks a statement or a conflict. For a statement, it returns the findings.
 pub(super) async fn check(knowledge: &Knowledge, name: &str) -> Vec<Finding> {
-    let (known, owned) = (&knowledge.known, name.to_owned());
+    let known = &knowledge.known;
+    let owned = name.to_owned();
     let _checking = known.checking.lock().await;
     let (findings, writes) = with_state(knowledge, move |knowledge, state| plan(knowledge, state, &owned)).await;
     if writes.is_empty() {
@@ -102,8 +103,10 @@ fn plan_pairs(state: &State, name: &str, findings: &[Finding]) -> Vec<DocumentWr
         *counts.entry(&conflict.class).or_default() += 1;
     }
     let plan = |finding: &Finding| {
-        let (one, other) = (state.statement(name)?, state.statement(&finding.id)?);
-        let (conflict, class) = (KnowledgeConflict::name_of([one, other]), finding.class.name());
+        let one = state.statement(name)?;
+        let other = state.statement(&finding.id)?;
+        let conflict = KnowledgeConflict::name_of([one, other]);
+        let class = finding.class.name();
         if let Some(old) = state.conflicts.by_name.get(&conflict) {
             // A late vector can show that an overlap is a duplicate.
             if old.is_decided
@@ -155,7 +158,8 @@ fn renew_pair(knowledge: &Knowledge, state: &State, name: &str, conflict: &Knowl
 
 fn sibling(state: &State, statement: &Statement) -> Option<Sibling> {
     let (at, replica) = state.statements.get(statement.name())?.1;
-    let (value, dot) = (json!(statement), statement.id.clone());
+    let value = json!(statement);
+    let dot = statement.id.clone();
     Some(Sibling { value, dot, replica: replica.to_string(), at, base: None, no_base: None })
 }
 

@@ -113,14 +113,16 @@ async fn follow_documents(knowledge: &Knowledge) {
 
 /// Returns when a schema has changed the text fields.
 async fn follow_fields(knowledge: &Knowledge, is_start: bool) {
-    let (followed, mut position) = (text_fields(knowledge), None);
+    let followed = text_fields(knowledge);
+    let mut position = None;
     let collections: BTreeSet<String> = followed.keys().cloned().chain([SCHEMAS.to_owned()]).collect();
     let follower = knowledge.node.inner.ring.follow(move |name| collections.contains(collection_of(name)));
     loop {
         let (next, changed) = knowledge.node.inner.ring.documents_since(position, &follower);
         let is_start = position.replace(next).is_none() && is_start;
         if changed.as_ref().is_none_or(|changed| !changed.is_empty()) {
-            let (knowledge, fields) = (knowledge.clone(), followed.clone());
+            let knowledge = knowledge.clone();
+            let fields = followed.clone();
             run_blocking(move || match changed {
                 Some(changed) => changed.iter().for_each(|name| inspect(&knowledge, name, &fields, false)),
                 None => fields.keys().for_each(|collection| {

@@ -80,10 +80,12 @@ impl Messages {
         if let Recipient::Group(name) = &outgoing.to {
             check_no_prefix(name)?;
         }
-        let (mut sent_id, mut dropped) = (String::new(), Vec::<String>::new());
+        let mut sent_id = String::new();
+        let mut dropped = Vec::<String>::new();
         let plan = |replica: &Replica, now| {
             let sending = plan_send(replica, outgoing, KEPT_MAX, now)?;
-            (sent_id, dropped) = (id.map_or(sending.id, str::to_owned), sending.dropped);
+            sent_id = id.map_or(sending.id, str::to_owned);
+            dropped = sending.dropped;
             // The answer to a repeat must also report the drops. No id contains a line break.
             self.node.remember_id(&dropped.iter().fold(sent_id.clone(), |text, id| text + "\n" + id));
             writes.extend(sending.writes.into_iter().map(DocumentWrite::of_workflow));
@@ -137,7 +139,9 @@ impl Messages {
         for prefix in inbox.prefixes()? {
             watches.push((Open::new(&self.node, &prefix, Wants::Documents)?, self.node.inner.ring.count()));
         }
-        let (messages, mut position, mut is_synced) = (self.clone(), since, false);
+        let messages = self.clone();
+        let mut position = since;
+        let mut is_synced = false;
         Ok(Box::pin(async_stream::stream! {
             loop {
                 // The changes only wake the stream. It reads the mailboxes themselves, so it may skip any change.

@@ -51,7 +51,8 @@ pub(crate) fn of_knowledge(item: &Item, to: Recipient) -> OutgoingMessage {
 
 /// The messages to the sources of two items that contradict each other.
 fn of_contradiction(conflict: &Conflict, about: &DataSources, view: &DocumentView) -> Option<Vec<OutgoingMessage>> {
-    let (pair, mut items) = (Pair::of(&view.fields)?, statements(&conflict.siblings)?);
+    let pair = Pair::of(&view.fields)?;
+    let mut items = statements(&conflict.siblings)?;
     items.sort_by(|a, b| a.id.cmp(&b.id));
     let opposed: Json = pair.opposed.iter().take(OPPOSED_MAX).map(|pair| shortened(&json!(pair), 128)).collect();
     let quote = |it: &Statement| {
@@ -173,7 +174,8 @@ fn shortened(value: &Json, bytes_max: usize) -> Json {
     if json.len() <= bytes_max {
         return value.clone();
     }
-    let (text, mut len) = (value.as_str().unwrap_or(&json), bytes_max);
+    let text = value.as_str().unwrap_or(&json);
+    let mut len = bytes_max;
     loop {
         let start = json!(format!("{}…", &text[..text.floor_char_boundary(len)]));
         // An escaped character takes up to six bytes.

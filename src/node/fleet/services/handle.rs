@@ -59,7 +59,8 @@ impl Services {
 
     /// Defines a service, or replaces its definition. The owner starts the first check within a second.
     pub async fn add(&self, name: &str, spec: &ServiceSpec) -> Result<Receipt, ServiceError> {
-        let (address, now) = (address(name)?, self.node.now());
+        let address = address(name)?;
+        let now = self.node.now();
         let edit = self.node.look(|replica| define(replica, &address, spec, now))?;
         let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address, vec![edit]) };
         Ok(self.node.keep_up(vec![write], Durability::Local).await?)
@@ -76,7 +77,8 @@ impl Services {
 
     /// The service and its status, as this node knows them.
     pub fn get(&self, name: &str) -> Result<Service, ServiceError> {
-        let (address, now) = (address(name)?, self.node.now());
+        let address = address(name)?;
+        let now = self.node.now();
         read_service(&*self.node.inner.replica.read_intact()?, &address, now)
     }
 
@@ -109,7 +111,8 @@ impl Services {
     }
 
     pub(crate) fn metrics(&self) -> Vec<Metric> {
-        let (services, mut metrics) = (self.list(None, SERVICES_MAX).unwrap_or_default().0, Vec::new());
+        let services = self.list(None, SERVICES_MAX).unwrap_or_default().0;
+        let mut metrics = Vec::new();
         for health in Health::ALL {
             let count = services.iter().filter(|service| service.health == health).count();
             let metric = gauge("folkmoot_services", "Services by the result of their last check", count as f64);
@@ -152,7 +155,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_can_write_again_repeats_its_checks_at_once() {
-        let (node, service) = (Node::builder().start().await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let node = Node::builder().start().await.unwrap();
+        let service = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let check = Check::Http(format!("http://{}/", service.local_addr().unwrap()));
         let spec = ServiceSpec { interval_ms: 3_600_000, timeout_ms: Some(60_000), ..ServiceSpec::new(check) };
         node.services().add("db", &spec).await.unwrap();

@@ -51,7 +51,9 @@ impl Lookups {
         if running.len() >= LOOKUPS_MAX {
             return Err(CheckOutcome::NotStarted);
         }
-        let ((sender, found), lookups, key) = (watch::channel(None), self.clone(), name.to_owned());
+        let (sender, found) = watch::channel(None);
+        let lookups = self.clone();
+        let key = name.to_owned();
         // A stopping runtime waits for its blocking tasks, but not for this thread.
         let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
             let found = ask(&key);
@@ -86,7 +88,8 @@ mod tests {
     #[tokio::test]
     async fn a_name_without_an_answer_does_not_block_other_names() {
         static GATE: Mutex<()> = Mutex::new(());
-        let (lookups, closed) = (Lookups::default(), GATE.lock());
+        let lookups = Lookups::default();
+        let closed = GATE.lock();
         let hang: fn(&str) -> Found = |_| {
             drop(GATE.lock());
             Err(CheckOutcome::Unreachable)

@@ -155,7 +155,8 @@ impl NodeProber {
     async fn get(&self, url: &str, is_owner: bool) -> Result<Answer, CheckOutcome> {
         let url = Url::parse(url).map_err(|_| CheckOutcome::Forbidden)?;
         let host = url.host_str().ok_or(CheckOutcome::Forbidden)?;
-        let (resolver, tls) = (self.resolver(is_owner), if url.scheme() == "https" { self.https } else { Tls::Off });
+        let resolver = self.resolver(is_owner);
+        let tls = if url.scheme() == "https" { self.https } else { Tls::Off };
         // The client asks the resolver only for names. `Url` has already turned forms like `0x7f.1` into addresses.
         if let Ok(address) = host.trim_matches(['[', ']']).parse() {
             resolver.keep_allowed(vec![address])?;
@@ -188,7 +189,8 @@ impl NodeProber {
 
     /// Reading the CAs can take longer than a check. So a task builds the client, and continues after a timeout.
     async fn client(&self, resolver: Resolver, tls: Tls) -> Result<Client, CheckOutcome> {
-        let (clients, loopback) = (self.clients.clone(), resolver.allows_loopback);
+        let clients = self.clients.clone();
+        let loopback = resolver.allows_loopback;
         if let Some(client) = clients[tls as usize][usize::from(loopback)].get() {
             return Ok(client.clone());
         }

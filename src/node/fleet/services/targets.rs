@@ -76,7 +76,8 @@ impl CheckTarget {
         // `::ffff:169.254.169.254` is an IPv4 address.
         let address = address.to_canonical();
         let reserved = RESERVED.iter().find(|network| network.contains(&address));
-        let (is_loopback, is_private) = (address.is_loopback(), PRIVATE.iter().any(|it| it.contains(&address)));
+        let is_loopback = address.is_loopback();
+        let is_private = PRIVATE.iter().any(|it| it.contains(&address));
         match self.0 {
             Scope::Network(own) => {
                 own.contains(&address) && reserved.is_none_or(|it| own.prefix_len() >= it.prefix_len())

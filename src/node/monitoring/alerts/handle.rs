@@ -82,7 +82,8 @@ impl Alerting {
 
     fn on_overdue(&self, conflict: &Conflict, replica: &Replica, now: Now) {
         let Some(Escalate { to: To::Notify, after_ms }) = conflict.escalate else { return };
-        let (Conflict { id, document, field, policy, .. }, name) = (conflict, replica.config().name.clone());
+        let Conflict { id, document, field, policy, .. } = conflict;
+        let name = replica.config().name.clone();
         let details = [
             ("conflict", json!(id)),
             ("document", json!(document)),
@@ -121,7 +122,8 @@ impl Alerts {
     pub fn list(&self) -> AlertList {
         self.alerting().requests.fetch_add(1, Ordering::Relaxed);
         let state = self.evaluate();
-        let (active, rules) = (state.evaluator.active(), state.evaluator.rules());
+        let active = state.evaluator.active();
+        let rules = state.evaluator.rules();
         AlertList {
             name: self.monitor.node.inner.name.clone(),
             health: health(&active),
@@ -141,7 +143,8 @@ impl Alerts {
     /// All rules, with their current values.
     pub fn rules(&self) -> AlertRules {
         let state = self.evaluate();
-        let (evaluator, active) = (&state.evaluator, state.evaluator.active());
+        let evaluator = &state.evaluator;
+        let active = state.evaluator.active();
         let rules = evaluator.rules().iter();
         AlertRules {
             rules: rules.map(|(kind, rule)| rule_view(kind, rule, evaluator.reading(kind), &active)).collect(),
@@ -161,7 +164,8 @@ impl Alerts {
         let state = self.alerting().state.lock();
         let active = state.evaluator.active();
         let health = health(&active);
-        let (lag, ahead) = (state.lag_ms as f64 / 1e3, state.clock_ahead_ms as f64 / 1e3);
+        let lag = state.lag_ms as f64 / 1e3;
+        let ahead = state.clock_ahead_ms as f64 / 1e3;
         let mut metrics = vec![
             gauge("folkmoot_lag_seconds", "The longest time for which a connected member has lacked a write", lag),
             gauge("folkmoot_clock_ahead_seconds", "How far the clock of a connected member is ahead", ahead),
@@ -204,7 +208,8 @@ impl Alerts {
             return state;
         }
         let (sample, cluster_id) = self.sample(&mut state);
-        (state.lag_ms, state.clock_ahead_ms) = (sample.lag_ms, sample.clock_ahead_ms);
+        state.lag_ms = sample.lag_ms;
+        state.clock_ahead_ms = sample.clock_ahead_ms;
         let changes = state.evaluator.evaluate(sample.conditions, self.monitor.node.now());
         for alert in &changes {
             // The user's own rules must not crowd out the built-in alerts.
@@ -225,12 +230,15 @@ impl Alerts {
     }
 
     fn sample(&self, state: &mut State) -> (Sample, Option<ClusterId>) {
-        let (monitor, inner) = (&self.monitor, &self.monitor.node.inner);
+        let monitor = &self.monitor;
+        let inner = &self.monitor.node.inner;
         // `cluster_key` takes the replica's lock, so it must run before this function takes the lock.
         let misses_voters = !inner.replica.read().ballots().gone().is_empty();
         let key = misses_voters.then(|| monitor.members.keys().status().ok()).flatten();
-        let (storage_trouble, checkpoint) = (inner.storage_trouble(), monitor.checkpoints.age());
-        let (replica, now) = (inner.replica.read(), monitor.node.now());
+        let storage_trouble = inner.storage_trouble();
+        let checkpoint = monitor.checkpoints.age();
+        let replica = inner.replica.read();
+        let now = monitor.node.now();
         let locked_out = monitor.members.keys().condition();
         let unreachable = replica.membership().unreachable().iter().copied();
         let missed = unreachable.filter(|id| key.as_ref().is_some_and(|key| key.is_missed_by(&id.to_string())));
@@ -254,13 +262,16 @@ impl Alerts {
     }
 
     fn announce(&self, alert: AlertView, number: u64, cluster_id: Option<ClusterId>) {
-        let (name, kind, text) = (self.monitor.node.inner.name.clone(), &alert.kind, &alert.text);
+        let name = self.monitor.node.inner.name.clone();
+        let kind = &alert.kind;
+        let text = &alert.text;
         let text = if alert.state == AlertState::Firing {
             format!("[{}] {kind} on {name}: {text}", alert.severity)
         } else {
             format!("[resolved] {} on {name}", title(kind, &alert.subject))
         };
-        let (id, node) = (format!("{}/{number}", self.monitor.node.inner.id), self.monitor.node.id().to_string());
+        let id = format!("{}/{number}", self.monitor.node.inner.id);
+        let node = self.monitor.node.id().to_string();
         let cluster_id = cluster_id.map(|id| id.to_string());
         self.alerting().outbox.push(AlertNotification { id, name, node, cluster_id, text, alert });
     }
@@ -282,7 +293,8 @@ impl Alerts {
         if needs_workers {
             Workers::of(&self.monitor.node).fetch_measurements().await;
         }
-        let (reader, monitor) = (self.alerting().metrics.lock().clone(), self.monitor.clone());
+        let reader = self.alerting().metrics.lock().clone();
+        let monitor = self.monitor.clone();
         let render = || reader.render().or_else(|| Metrics::new(move || monitor.metrics()).render().ok());
         let text = block_in_place(|| if needs_workers { render() } else { without_worker_metrics(render) });
         let scrape = Scrape(text.unwrap_or_default());
@@ -298,7 +310,8 @@ pub fn use_metrics(alerts: &Alerts, metrics: &Metrics) {
 
 /// Evaluates the rules until the node stops.
 pub(crate) async fn evaluate_regularly(monitor: Arc<Monitor>) {
-    let (alerts, mut sampled) = (Alerts::of(&monitor), None::<Instant>);
+    let alerts = Alerts::of(&monitor);
+    let mut sampled = None::<Instant>;
     let mut ticks = tokio::time::interval(EVALUATE_EVERY);
     loop {
         let every = alerts.sample_every();

@@ -66,7 +66,8 @@ impl Due {
 
 /// Inspects the node until it stops.
 pub(crate) async fn inspect_regularly(monitor: Arc<Monitor>) {
-    let (mut notes, mut due) = (Notes::default(), [Due { at: Instant::now(), quiet: None }; INSPECTIONS.len()]);
+    let mut notes = Notes::default();
+    let mut due = [Due { at: Instant::now(), quiet: None }; INSPECTIONS.len()];
     let mut ticks = tokio::time::interval(EVERY);
     while monitor.node.tick(&mut ticks).await {
         let now = Instant::now();

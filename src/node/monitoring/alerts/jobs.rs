@@ -33,7 +33,8 @@ impl Jobs {
         let now = monitor.node.look(|replica| {
             replica.membership().synced(monitor.node.now()).filter(|_| replica.membership().has_quorum())
         })?;
-        let (known, mut conditions) = (std::mem::take(&mut self.lost), Vec::new());
+        let known = std::mem::take(&mut self.lost);
+        let mut conditions = Vec::new();
         for (name, resolved) in monitor.node.documents(COLLECTION, None) {
             let Some(Ok(mut runs)) = resolved.view.fields.get(FIELD).map(Runs::deserialize) else { continue };
             for run in runs.items.iter_mut().filter(|run| run.state == RunState::Running) {
@@ -107,7 +108,8 @@ fn failed(name: &str, runs: &Runs) -> Option<Condition> {
 }
 
 fn missed(name: &str, runs: &Runs, now: Now) -> Option<Condition> {
-    let (every_ms, last) = (runs.every_ms?.max(1), newest(runs.items.iter())?);
+    let every_ms = runs.every_ms?.max(1);
+    let last = newest(runs.items.iter())?;
     let Run { period, holder, started_ms, .. } = last;
     let due = time(started_ms.saturating_add(every_ms));
     let text = format!("the job {name} was due at {due}, but has not started. Its last period is {period}");

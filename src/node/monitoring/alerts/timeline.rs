@@ -48,7 +48,8 @@ impl Timeline {
             // The further sentences are advice.
             let first = text.split_once(". ").map_or(text.as_str(), |(first, _)| first);
             detail["text"] = first[..first.floor_char_boundary(TEXT_BYTES_MAX)].into();
-            (detail["change"], detail["severity"]) = ("fired".into(), alert.severity.name().into());
+            detail["change"] = "fired".into();
+            detail["severity"] = alert.severity.name().into();
         }
         self.events.push(Entry::new(Kind::Alert, node.to_string(), now.wall_ms).detail(detail));
     }
@@ -59,7 +60,8 @@ impl Timeline {
     }
 
     fn look_at_members(&mut self, replica: &Replica, now: Now) {
-        let (members, unreachable) = (replica.members(), replica.membership().unreachable());
+        let members = replica.members();
+        let unreachable = replica.membership().unreachable();
         // An ephemeral host usually ends without a word. Its expiry is recorded anyway.
         let runs_vms = |node: &NodeId| replica.vms().on(&name_of(replica, node)).next().is_some();
         let new = unreachable.iter().filter(|node| !self.lost.contains_key(*node));

@@ -71,7 +71,8 @@ impl Outbox {
 
     /// True if this alert fires, and the webhook still needs a notification with its current severity.
     pub fn lacks(&self, alert: &Alert) -> bool {
-        let (queue, key) = (self.queue.lock(), (alert.condition.kind.clone(), alert.condition.subject.clone()));
+        let queue = self.queue.lock();
+        let key = (alert.condition.kind.clone(), alert.condition.subject.clone());
         let is_new = queue.queued.get(&key).is_none_or(|queued| queued.severity < alert.severity);
         alert.state == AlertState::Firing && is_new && queue.wants(alert.severity)
     }
@@ -137,7 +138,8 @@ impl Outbox {
     }
 
     async fn deliver(&self, notification: &AlertNotification) {
-        let (kind, mut pause) = (&notification.alert.kind, PAUSE_MIN);
+        let kind = &notification.alert.kind;
+        let mut pause = PAUSE_MIN;
         for attempt in 1..=ATTEMPTS_MAX {
             let Some(webhook) = self.queue.lock().webhook.clone() else { return };
             let failure = post(webhook, notification).await.err();

@@ -35,7 +35,9 @@ const BUSY_PATIENCE: f64 = 12.0;
 const NOTICE_MS_MAX: u64 = 14 * 86_400_000;
 
 pub(super) fn conflicts(monitor: &Monitor) -> Vec<Condition> {
-    let (mut doubled, mut others, mut after) = (Vec::new(), BTreeMap::new(), None::<String>);
+    let mut doubled = Vec::new();
+    let mut others = BTreeMap::new();
+    let mut after = None::<String>;
     loop {
         let replica = monitor.node.inner.replica.read();
         // A broken rule is always an open conflict.
@@ -65,11 +67,13 @@ fn critical(Conflict { id, document, rule, .. }: &Conflict) -> Condition {
 
 /// The condition of a VM whose former host has not reported its stop.
 fn without_stop(vm: &folkmoot_contract::Vm) -> Option<Condition> {
-    let (id, owner) = (&vm.id, vm.host.as_deref().unwrap_or("no worker"));
+    let id = &vm.id;
+    let owner = vm.host.as_deref().unwrap_or("no worker");
     let advice = |worker: &str| report_stop(id, worker, vm.running_under.get(worker).copied());
     let is_extra = |worker: &&String| Some(*worker) != vm.host.as_ref() && !vm.unconfirmed.contains_key(*worker);
     let found = if vm.split {
-        let (extra, count) = (vm.running_on.iter().find(is_extra)?, vm.running_on.len());
+        let extra = vm.running_on.iter().find(is_extra)?;
+        let count = vm.running_on.len();
         let text = format!("the VM {id} may run on {count} workers: {owner} owns it, but {extra} has reported no stop");
         condition("vm_split", id, text, format!("{}, and check the disk of the VM", advice(extra)))
     } else {
@@ -96,7 +100,8 @@ pub(super) fn vms_down(monitor: &Monitor) -> Option<Vec<Condition>> {
         .documents(vms::COLLECTION, None)
         .map(|(id, resolved)| handle.0.vm(&id, &resolved.view.fields, resolved.stale));
     let expired = |vm: Vm| {
-        let (id, worker) = (&vm.id, vm.host.as_ref().or(vm.running_on.first())?);
+        let id = &vm.id;
+        let worker = vm.host.as_ref().or(vm.running_on.first())?;
         let manual = if vm.failover.is_auto() { "" } else { ", and its failover is manual" };
         let text = format!("the VM {id} is down, or runs without a lease: the lease of {worker} has ended{manual}");
         // A worker that has reported the stop without a quorum still has the lease, but no entry in `running_under`.
@@ -108,7 +113,8 @@ pub(super) fn vms_down(monitor: &Monitor) -> Option<Vec<Condition>> {
 }
 
 fn not_started(vm: &Vm) -> Option<Condition> {
-    let (id, last) = (&vm.id, vm.last_supervised_on.first());
+    let id = &vm.id;
+    let last = vm.last_supervised_on.first();
     let (cause, advice) = match (&vm.pinned_to, vm.migration.as_ref().map(|migration| &migration.to)) {
         _ if !vm.is_down() => return None,
         (Some(worker), _) => (
@@ -260,7 +266,9 @@ mod tests {
 
     /// A token of 90 days.
     fn token(created_day: u64, state: TokenState) -> AccessToken {
-        let (id, name, created_ms) = (format!("ci.{created_day}"), "ci".to_owned(), created_day * DAY_MS);
+        let id = format!("ci.{created_day}");
+        let name = "ci".to_owned();
+        let created_ms = created_day * DAY_MS;
         let expires_ms = Some(created_ms + 90 * DAY_MS);
         AccessToken { id, name, role: Role::Read, collections: None, rate: None, created_ms, expires_ms, state }
     }

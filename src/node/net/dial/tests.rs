@@ -26,7 +26,9 @@ fn targets(dials: Vec<Dial>) -> Vec<Target> {
 
 /// Makes every attempt to dial peer 1 fail until `end`. Returns the times between the starts of attempts.
 fn gaps(planner: &mut Planner, end: u64) -> Vec<u64> {
-    let (mut now, mut last, mut gaps) = (0, None, Vec::new());
+    let mut now = 0;
+    let mut last = None;
+    let mut gaps = Vec::new();
     while now < end {
         if !planner.due(now).is_empty() {
             gaps.extend(last.map(|last| now - last));

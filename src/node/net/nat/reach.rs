@@ -51,7 +51,8 @@ impl Reach {
             let peer = self.peers.entry(*id).or_default();
             peer.seen_at = now;
             if peer.link.replace(*link) != Some(*link) {
-                (peer.has_answered, peer.due_at) = (false, Some(now));
+                peer.has_answered = false;
+                peer.due_at = Some(now);
             }
         }
         self.peers.retain(|id, peer| {

@@ -46,7 +46,8 @@ impl Relay {
             }
         };
         request::write(&mut near, &Ok::<(), String>(())).await?;
-        let ((from_near, to_near), (from_far, to_far)) = (near.split(), far.split());
+        let (from_near, to_near) = near.split();
+        let (from_far, to_far) = far.split();
         tokio::select! {
             ended = self.copy(from_near, to_far) => ended,
             ended = self.copy(from_far, to_near) => ended,

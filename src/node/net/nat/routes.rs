@@ -58,7 +58,8 @@ impl Routes {
     pub fn set_relays(&mut self, relays: BTreeMap<NodeId, RelayRank>, now: u64) {
         if relays.keys().any(|relay| !self.relays.contains_key(relay)) {
             for target in self.targets.values_mut().filter(|target| target.attempts > 0) {
-                (target.attempts, target.due_at) = (0, now);
+                target.attempts = 0;
+                target.due_at = now;
             }
         }
         self.relays = relays;
@@ -84,7 +85,8 @@ impl Routes {
             dials.push((*id, *relays[target.attempts % relays.len()].0));
             target.attempts += 1;
             let rounds = if target.attempts.is_multiple_of(relays.len()) { target.attempts / relays.len() } else { 0 };
-            (target.is_dialling, target.due_at) = (true, now + self.backoff.wait(rounds as u32, Urgency::None));
+            target.is_dialling = true;
+            target.due_at = now + self.backoff.wait(rounds as u32, Urgency::None);
         }
         dials
     }

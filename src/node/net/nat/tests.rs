@@ -39,8 +39,10 @@ fn has_peer(node: &Node, peer: &Node, holds: impl Fn(&PeerInfo) -> bool) -> bool
 
 #[tokio::test]
 async fn two_nodes_that_cannot_be_dialled_link_through_a_relay_and_leave_it_when_it_is_silent() {
-    let (first, second) = (hub(1).await, hub(2).await);
-    let (mut alice, mut bob) = (leaf(3, 1, &[&first, &second]), leaf(4, 1, &[&first, &second]));
+    let first = hub(1).await;
+    let second = hub(2).await;
+    let mut alice = leaf(3, 1, &[&first, &second]);
+    let mut bob = leaf(4, 1, &[&first, &second]);
     // So only Alice opens circuits.
     bob.handle.set_relays(BTreeMap::new());
     introduce(&[&first, &second, &alice, &bob]);
@@ -56,7 +58,8 @@ async fn two_nodes_that_cannot_be_dialled_link_through_a_relay_and_leave_it_when
 #[tokio::test]
 async fn a_relay_serves_only_its_members() {
     let relay = hub(1).await;
-    let (mut member, stranger) = (leaf(2, 1, &[&relay]), leaf(3, 1, &[&relay]));
+    let mut member = leaf(2, 1, &[&relay]);
+    let stranger = leaf(3, 1, &[&relay]);
     introduce(&[&relay, &member]);
     member.link_up(relay.id).await;
     stranger.handle.set_book([relay.id, member.id].map(|id| (id, Vec::new())).into());
@@ -73,7 +76,8 @@ async fn a_relay_serves_only_its_members() {
 #[tokio::test]
 async fn the_ends_of_a_circuit_check_the_cluster_key() {
     let relay = hub(1).await;
-    let (member, other) = (leaf(2, 1, &[&relay]), leaf(3, 2, &[&relay]));
+    let member = leaf(2, 1, &[&relay]);
+    let other = leaf(3, 2, &[&relay]);
     introduce(&[&relay, &member, &other]);
     wait_until(|| member.handle.statistics().refused > 0).await;
     assert_eq!(member.handle.statistics().links_up, 1);
@@ -93,7 +97,8 @@ async fn a_direct_link_replaces_a_relayed_one() {
 
 #[tokio::test]
 async fn a_knock_finds_the_observed_address_and_does_not_mistake_another_node() {
-    let (node, other) = (hub(1).await, hub(2).await);
+    let node = hub(1).await;
+    let other = hub(2).await;
     let request = |at: &Node| DialBack {
         token: node.handle.shared.token,
         addresses: vec![at.address.replace("127.0.0.1", "127.0.0.2")],
@@ -121,7 +126,8 @@ fn advertised_addresses_replace_the_others_and_observed_ones_are_added() {
 #[test]
 fn one_peer_that_fails_twice_means_nat_until_it_has_been_away_for_long() {
     let [near, far] = [1, 2].map(|n| (NodeId([n; 32]), LinkId(n.into())));
-    let (mut reach, both) = (Reach::default(), BTreeMap::from([near, far]));
+    let mut reach = Reach::default();
+    let both = BTreeMap::from([near, far]);
     assert_eq!(reach.due(&both, 0), [near, far]);
     reach.on_answer(&near.0, near.1, Some(true), 0);
     for (now, answer, expected) in [(0, Some(false), Unknown), (5_000, None, Unknown), (10_000, Some(false), BehindNat)]

@@ -53,10 +53,12 @@ impl Traversal {
     pub fn new(shared: Arc<Shared>) -> (Self, Circuits) {
         let (open, opens) = mpsc::channel(PENDING_MAX as usize);
         let (circuits, incoming) = mpsc::channel(PENDING_MAX as usize);
-        let (requester, limits) = (Requester(open), &shared.config.limits);
+        let requester = Requester(open);
+        let limits = &shared.config.limits;
         let routes =
             Routes::new(shared.local, Backoff::new(limits.backoff_ms_min, limits.backoff_ms_max, rand::random()));
-        let (relay, dial_backs) = (Relay::new(shared.clone(), requester.clone()), Semaphore::new(DIAL_BACKS_MAX));
+        let relay = Relay::new(shared.clone(), requester.clone());
+        let dial_backs = Semaphore::new(DIAL_BACKS_MAX);
         let tasks = Arc::new(Tasks { shared, requester: requester.clone(), relay, circuits, dial_backs });
         (Self { tasks, routes, dials: HashMap::new(), opens }, Circuits { requester, incoming })
     }

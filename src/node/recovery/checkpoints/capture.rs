@@ -80,7 +80,8 @@ impl Answers {
     pub fn take(self, node: &DataNode, since: Option<&Mark>) -> Result<Snapshot, CheckpointsError> {
         let take = || node.inner.with_replica(|replica, now| replica.checkpoint(since, self.registers, now));
         let mut snapshot = block_in_place(|| take().map(|taken| taken.map(Deferred::finish)))??;
-        (snapshot.header.quorum, snapshot.header.missing) = (self.quorum, self.missing);
+        snapshot.header.quorum = self.quorum;
+        snapshot.header.missing = self.missing;
         Ok(snapshot)
     }
 }

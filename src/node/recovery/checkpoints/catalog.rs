@@ -79,7 +79,8 @@ impl Destination {
     /// Like [`Destination::describe`], and also returns the header. For merged changes, this is the first header.
     pub async fn header(&self, name: &str) -> Result<(CheckpointView, Option<Header>)> {
         let (start, bytes) = self.read(name, 0..CheckpointKeys::start_bytes(HEADER_BYTES_MAX) as u64).await?;
-        let (id, file) = (name.trim_end_matches(VERIFIED).trim_end_matches(CHANGES).to_owned(), self.place(name));
+        let id = name.trim_end_matches(VERIFIED).trim_end_matches(CHANGES).to_owned();
+        let file = self.place(name);
         let encrypted = CheckpointKeys::is_encrypted(&start);
         let header = self.keys.decrypt_start(start, bytes as usize).map(|start| Header::read(&start));
         let needs_key = matches!(header, Err(EnvelopeError::NoKey | EnvelopeError::WrongKey));
@@ -151,7 +152,8 @@ pub(super) fn name_in(view: &CheckpointView) -> &str {
 /// Describes a file by its header, name and size.
 pub(super) fn view_of(header: Header, file: String, bytes: u64) -> CheckpointView {
     let Header { id, parent, node, at_ms: at, documents, changed, missing, .. } = header;
-    let (cluster, quorum) = (header.cluster.to_string(), header.quorum);
+    let cluster = header.cluster.to_string();
+    let quorum = header.quorum;
     CheckpointView {
         id,
         file,

@@ -92,7 +92,8 @@ impl Destination {
     pub async fn check_mount(&self, file: &Path) -> Result<()> {
         let checked = match &self.storage {
             Storage::Directory(dir, threads) => {
-                let (dir, file) = (dir.clone(), file.to_owned());
+                let dir = dir.clone();
+                let file = file.to_owned();
                 threads.run(SHORT, move || check_mount(&dir, &file)).await
             }
             #[cfg(feature = "s3")]
@@ -105,7 +106,8 @@ impl Destination {
     pub async fn list(&self, after: &str) -> Result<Listing> {
         let names = match &self.storage {
             Storage::Directory(dir, threads) => {
-                let (dir, after) = (dir.clone(), after.to_owned());
+                let dir = dir.clone();
+                let after = after.to_owned();
                 threads.run(SHORT, move || files_in(&dir, &after)).await
             }
             #[cfg(feature = "s3")]
@@ -165,7 +167,9 @@ impl Destination {
     pub async fn rename(&self, from: &str, to: &str) -> Result<()> {
         let renamed = match &self.storage {
             Storage::Directory(dir, threads) => {
-                let (from, to, dir) = (dir.join(from), dir.join(to), dir.clone());
+                let from = dir.join(from);
+                let to = dir.join(to);
+                let dir = dir.clone();
                 threads.run(SHORT, move || fs::rename(from, to).and_then(|()| durable::sync_dir(&dir))).await
             }
             #[cfg(feature = "s3")]
@@ -255,7 +259,8 @@ fn files_in(dir: &Path, after: &str) -> io::Result<Listing> {
 
 fn read_file(path: &Path, range: Range<u64>) -> io::Result<(Vec<u8>, u64)> {
     let mut file = File::open(path)?;
-    let (size, len) = (file.metadata()?.len(), range.end - range.start);
+    let size = file.metadata()?.len();
+    let len = range.end - range.start;
     if range.start > 0 {
         file.seek(SeekFrom::Start(range.start))?;
     }
@@ -265,9 +270,11 @@ fn read_file(path: &Path, range: Range<u64>) -> io::Result<(Vec<u8>, u64)> {
 }
 
 async fn write_file(threads: &Threads, dir: &Path, name: &str, mut pieces: Pieces<'_>) -> io::Result<()> {
-    let (place, mut file) = (Arc::new((dir.to_owned(), dir.join(name))), None);
+    let place = Arc::new((dir.to_owned(), dir.join(name)));
+    let mut file = None;
     loop {
-        let (bytes, place) = (gather(&mut pieces, WRITE_BYTES).await?, place.clone());
+        let bytes = gather(&mut pieces, WRITE_BYTES).await?;
+        let place = place.clone();
         file = threads.run(LONG, move || write_piece(&place.0, &place.1, file, &bytes)).await?;
         if file.is_none() {
             return Ok(());
@@ -308,7 +315,8 @@ mod tests {
     #[test]
     fn a_directory_that_has_lost_its_mount_is_refused_until_the_operator_accepts_it() {
         let dir = tempfile::tempdir().unwrap();
-        let (mounted, file) = (dir.path().join("backup"), dir.path().join("mount"));
+        let mounted = dir.path().join("backup");
+        let file = dir.path().join("mount");
         fs::create_dir(&mounted).unwrap();
         fs::write(&file, mounted.as_os_str().as_bytes()).unwrap();
         assert!(check_mount(&mounted.join("cluster"), &file).unwrap_err().to_string().contains("no longer mounted"));

@@ -22,7 +22,8 @@ pub(super) fn encode(snapshot: Snapshot, yields_to: Option<DataNode>) -> BoxStre
     let compress = move |part: Part| {
         let node = yields_to.clone();
         run_blocking(move || {
-            let (started, blocks) = (Instant::now(), part.compress());
+            let started = Instant::now();
+            let blocks = part.compress();
             // All threads together use half a core.
             node.iter().for_each(|node| node.inner.pressure.pace(started.elapsed() * (2 * *THREADS as u32 - 1)));
             blocks

@@ -44,7 +44,8 @@ impl Checkpoints {
     /// Writes and verifies a checkpoint with all writes that any member has acknowledged so far. Waits for them up to
     /// `wait`. The result names the members that did not answer.
     pub async fn create(&self, full: bool, wait: Duration) -> Result<CheckpointView> {
-        let (node, writer) = (self.node.clone(), self.writer()?.clone());
+        let node = self.node.clone();
+        let writer = self.writer()?.clone();
         node.inner.wait_until(wait, || writer.may_checkpoint(&node).is_ok()).await;
         writer.may_checkpoint(&node)?;
         let mut series = writer.series.clone().lock_owned().await;
@@ -176,7 +177,8 @@ impl Checkpoints {
 
     /// `None` if the node has no schedule.
     pub(crate) fn age(&self) -> Option<CheckpointAge> {
-        let (writer, now) = (self.writer.as_ref()?, self.node.now());
+        let writer = self.writer.as_ref()?;
+        let now = self.node.now();
         let age_ms = writer.health.lock().age().map_or(now.mono_ms(), |age| age.as_millis() as u64);
         Some(CheckpointAge { age_ms, every_ms: writer.every?.as_millis() as u64 })
     }
@@ -189,7 +191,8 @@ impl Checkpoints {
         let help = "Time since this node's last verified checkpoint was known to have the current state";
         all.extend(health.age().map(|age| gauge("folkmoot_checkpoint_age_seconds", help, age.as_secs_f64())));
         if writer.ships() {
-            let ((waited, bytes), help) = (writer.shipping.progress(), "Age of the changes that this node must ship");
+            let (waited, bytes) = writer.shipping.progress();
+            let help = "Age of the changes that this node must ship";
             all.push(gauge("folkmoot_shipping_lag_seconds", help, waited.as_secs_f64()));
             all.push(counter("folkmoot_shipped_bytes", "Bytes of changes that this node has shipped", bytes));
         }

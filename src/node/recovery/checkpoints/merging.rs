@@ -90,7 +90,9 @@ impl Run {
         self.files.retain(|file| !merge.deleted.contains(&file.id));
         if let Some(file) = self.files.iter_mut().find(|file| file.id == merge.replaced) {
             let content = (merge.content.len() <= SMALL_BYTES).then(|| merge.content[..].into());
-            (file.bytes, file.level, file.content) = (bytes, file.level + 1, content);
+            file.bytes = bytes;
+            file.level = file.level + 1;
+            file.content = content;
         }
     }
 }
@@ -101,7 +103,8 @@ mod tests {
 
     #[test]
     fn five_minutes_of_small_changes_end_in_few_files_in_their_order() {
-        let (mut run, all) = (Run::default(), Vec::from_iter((0..1_200u16).flat_map(u16::to_le_bytes)));
+        let mut run = Run::default();
+        let all = Vec::from_iter((0..1_200u16).flat_map(u16::to_le_bytes));
         for (number, content) in all.chunks(2).enumerate() {
             run.push(&number.to_string(), 2, content);
             while let Some(merge) = run.next_merge() {

@@ -66,7 +66,8 @@ impl Writer {
             return Ok(());
         }
         let listing = self.destination.list("").await?;
-        let (mut changes, mut files) = (ids_in(&listing, CHANGES), ids_in(&listing, VERIFIED));
+        let mut changes = ids_in(&listing, CHANGES);
+        let mut files = ids_in(&listing, VERIFIED);
         let now_ms = latest.at.min(plausible_ms(&node.inner.replica.read(), node.now()));
         let is_young = |(ms, series): &(u64, &str)| kept_ms.get(*series).is_some_and(|kept| ms + kept > now_ms);
         let ids = changes.iter().chain(&files).filter_map(|id| parse_id(id));
@@ -81,7 +82,8 @@ impl Writer {
     /// Deletes the shipped changes that build on these checkpoints.
     pub(super) async fn delete_changes_of(&self, checkpoints: &[String]) -> Result<()> {
         let series = BTreeSet::from_iter(checkpoints.iter().map(|id| series_of(id)));
-        let (mut ids, mut gone) = (ids_in(&self.destination.list("").await?, CHANGES), Vec::new());
+        let mut ids = ids_in(&self.destination.list("").await?, CHANGES);
+        let mut gone = Vec::new();
         ids.retain(|id| series.contains(series_of(id)));
         while let Some(id) = ids.pop() {
             let parent = self.parent_of_changes(&id).await?.unwrap_or_default();

@@ -100,7 +100,8 @@ impl Reading {
         &self,
         work: impl FnOnce(Chain<Input>) -> std::result::Result<T, CheckpointError> + Send + 'static,
     ) -> Result<T> {
-        let (files, last_id) = (self.open_chain().await?, self.last_id.clone());
+        let files = self.open_chain().await?;
+        let last_id = self.last_id.clone();
         let names: Vec<String> = files.iter().map(|file| file.name.clone()).collect();
         let read = move |mut inputs: Vec<Input>| {
             let mut chain = Chain::open(inputs.remove(0)).map_err(|error| format!("{}: {error}", names[0]))?;
@@ -148,7 +149,8 @@ impl Reading {
             let header =
                 Header::read(&child.start).map_err(|error| self.unusable(&format!("{}: {error}", child.name)))?;
             let Some(id) = header.parent else { break };
-            let (checkpoint, changes) = (file_name(&id)?, format!("{id}{CHANGES}"));
+            let checkpoint = file_name(&id)?;
+            let changes = format!("{id}{CHANGES}");
             let is_shipped = child.name.ends_with(CHANGES) && !listing.contains_key(&checkpoint);
             let len = if is_shipped && files.len() < NEWEST_FILES { SMALL_BYTES } else { HEADER_BYTES_MAX };
             match self.open(if is_shipped { &changes } else { &checkpoint }, len).await {
@@ -199,7 +201,8 @@ impl Reading {
         let serve = async {
             let mut resumed = Instant::now();
             while let Some((number, reply)) = requests.recv().await {
-                let (worked, piece) = (resumed.elapsed(), self.next_piece(&mut files[number]).await?);
+                let worked = resumed.elapsed();
+                let piece = self.next_piece(&mut files[number]).await?;
                 if let Some(node) = self.node.clone().filter(|_| !piece.is_empty()) {
                     run_blocking(move || node.inner.pressure.pace(worked)).await;
                 }

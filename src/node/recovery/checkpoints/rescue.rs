@@ -46,7 +46,8 @@ pub fn rescue(dir: &Path, key: Option<&[u8; 32]>) -> Result<Rescued, RunError> {
     let data_dir = DataDir::lock(dir.parent().ok_or_else(no_store)?, key.map(Cipher::new).as_ref())?;
     let copy = store::open_copy(&dir, kind, data_dir.cipher()).map_err(unopened)?;
     let mut replay = read_store(&copy.0).map_err(|error| unopened(error.into()))?;
-    let (log, flushed) = (LogDir::of(&dir, data_dir.cipher()), replay.needed_from().saturating_sub(1));
+    let log = LogDir::of(&dir, data_dir.cipher());
+    let flushed = replay.needed_from().saturating_sub(1);
     replay_until_damage(&mut replay, &log);
     let loaded = replay.finish(0).map_err(|error| unusable(&error))?;
     let lost_commits = log.durable().map(|durable| durable.saturating_sub(flushed + loaded.log.replayed));

@@ -84,7 +84,8 @@ mod tests {
     fn an_unreadable_file_keeps_the_file_before_it() {
         let unreadable = |view: &mut CheckpointView, n| {
             if n == 1 {
-                (view.unreadable, view.parent) = (Some(String::new()), None);
+                view.unreadable = Some(String::new());
+                view.parent = None;
             }
         };
         assert_eq!(expired_with(unreadable), [2, 3]);

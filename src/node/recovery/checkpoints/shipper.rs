@@ -94,7 +94,8 @@ impl State {
             self.restart_run();
         }
         if !self.has_news || self.standby.follows.is_some() {
-            (self.waiting_since, self.ship_failure) = (None, None);
+            self.waiting_since = None;
+            self.ship_failure = None;
             self.needed.take_if(|_| self.last.is_none());
             return None;
         }
@@ -207,7 +208,9 @@ impl Observed {
 
 impl Shipper<'_> {
     async fn ship_regularly(&self) {
-        let (mut due, mut observed, mut runs) = (tokio::time::interval(SHIP_EVERY), Observed::default(), true);
+        let mut due = tokio::time::interval(SHIP_EVERY);
+        let mut observed = Observed::default();
+        let mut runs = true;
         while runs {
             runs = self.node.tick(&mut due).await;
             if self.writer.check_state(self.node).and_then(|()| self.observe(&mut observed)).is_err() {
@@ -225,7 +228,8 @@ impl Shipper<'_> {
     }
 
     fn observe(&self, observed: &mut Observed) -> Result<()> {
-        let (ops, had_quorum) = (observed.baseline.ops, observed.quorum);
+        let ops = observed.baseline.ops;
+        let had_quorum = observed.quorum;
         let has_news = self.node.inner.with_replica(|replica, now| {
             let changes = self.node.inner.member_changes();
             observed.quorum = has_quorum(replica);
@@ -262,7 +266,8 @@ impl Shipper<'_> {
         }
         let last_seen = |name: &String| Some((name.clone(), observed.at_ms.min(*observed.last_seen_ms.get(name)?)));
         snapshot.header.last_seen_ms = observed.missing.iter().filter_map(last_seen).collect();
-        let ((mark, raw_bytes), mut start) = (block_in_place(|| (snapshot.mark(), snapshot.raw_bytes())), Vec::new());
+        let (mark, raw_bytes) = block_in_place(|| (snapshot.mark(), snapshot.raw_bytes()));
+        let mut start = Vec::new();
         let content = encode(snapshot, None).inspect(|piece| {
             if start.len() <= SMALL_BYTES {
                 start.extend_from_slice(piece);
@@ -273,15 +278,18 @@ impl Shipper<'_> {
         // A check may have restarted the run meanwhile.
         if state.last.as_ref().map_or(&state.run.base, |last| &last.id) == &parent.id {
             state.run.push(&mark.id, bytes, &start);
-            (state.last, state.needed) = (Some(mark), Some(state.run.base.clone()));
-            (state.has_news, state.waiting_since) = (false, None);
+            state.last = Some(mark);
+            state.needed = Some(state.run.base.clone());
+            state.has_news = false;
+            state.waiting_since = None;
         }
         self.writer.shipping.check_due.notify_one();
         Ok(())
     }
 
     async fn upload(&self, id: &str, content: BoxStream<'_, Vec<u8>>, len: usize) -> Result<u64> {
-        let (destination, name) = (&self.writer.destination, format!("{id}{CHANGES}"));
+        let destination = &self.writer.destination;
+        let name = format!("{id}{CHANGES}");
         let bytes = self.in_time(len, destination.replace(&name, encrypt(&destination.keys, content))).await?;
         self.state.lock().shipped_bytes += bytes;
         Ok(bytes)
@@ -345,7 +353,8 @@ impl Shipper<'_> {
     }
 
     async fn look_at_others(&self, listing: &Listing, ops: u64) -> Result<Findings> {
-        let (ids, mut found) = (ids_in(listing, CHANGES), Findings::default());
+        let ids = ids_in(listing, CHANGES);
+        let mut found = Findings::default();
         for (member, series) in self.others() {
             found.earlier.extend((member < self.node.id()).then_some(member));
             let Some(id) = ids.iter().find(|id| series_of(id) == series) else { continue };

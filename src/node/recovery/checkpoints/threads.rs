@@ -58,7 +58,8 @@ mod tests {
 
     #[tokio::test]
     async fn blocked_operations_time_out_and_use_a_bounded_number_of_threads() {
-        let (threads, server) = (Threads::default(), Arc::new(std::sync::OnceLock::new()));
+        let threads = Threads::default();
+        let server = Arc::new(std::sync::OnceLock::new());
         for _ in 0..=THREADS_MAX {
             let server = server.clone();
             let blocked = threads.run(Duration::from_millis(1), move || Ok(*server.wait())).await;

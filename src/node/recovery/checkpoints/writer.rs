@@ -110,7 +110,8 @@ pub(super) struct Chain {
 
 impl Chain {
     fn new(full: Mark, bytes: u64) -> Self {
-        let (last, bytes_left) = (full.clone(), bytes + bytes.max(CHAIN_BYTES_MIN));
+        let last = full.clone();
+        let bytes_left = bytes + bytes.max(CHAIN_BYTES_MIN);
         let began = Instant::now();
         Self { full, last, files: Vec::new(), bytes_left, began, verify_at: began + CHAIN_AGE_MAX }
     }
@@ -169,7 +170,8 @@ impl Writer {
         };
         let is_local = data_dir.is_some_and(|dir| destination.is_within(dir));
         let (shipping, next_ms, series, health) = Default::default();
-        let (keep, mount_file) = (schedule.keep, data_dir.filter(|_| !is_local).map(|dir| dir.join(MOUNT_FILE)));
+        let keep = schedule.keep;
+        let mount_file = data_dir.filter(|_| !is_local).map(|dir| dir.join(MOUNT_FILE));
         Ok(Some(Self { destination, every, keep, is_local, mount_file, shipping, next_ms, series, health }))
     }
 
@@ -258,7 +260,8 @@ impl Writer {
             // For local checkpoints, only voters ask the cluster. If all members asked, each voter would send its
             // registers to each of them, for ever.
             let is_voter = node.look(|replica| replica.ballots().is_voter(&node.id()));
-            let (wait, mut retry) = ((is_voter || !self.is_local).then_some(MEMBERS_WAIT), Duration::from_secs(1));
+            let wait = (is_voter || !self.is_local).then_some(MEMBERS_WAIT);
+            let mut retry = Duration::from_secs(1);
             while self.create(node, &mut *self.series.lock().await, wait).await.is_err() {
                 tokio::time::sleep(retry.min(every)).await;
                 retry = RETRY_AFTER.min(2 * retry);
@@ -275,7 +278,8 @@ impl Writer {
             && self.may_checkpoint(node).is_ok()
             && self.survey(node, series).await.is_ok()
             && self.has_sound_chain(node, series).await;
-        let (quorum, mut health) = (node.look(has_quorum), self.health.lock());
+        let quorum = node.look(has_quorum);
+        let mut health = self.health.lock();
         // A restore may ask the operator to choose if the newest file has no quorum.
         let is_as_good = health.last.as_ref().is_some_and(|last| last.quorum || !quorum);
         let is_confirmed = is_current && is_as_good && health.failure.is_none();
@@ -289,7 +293,8 @@ impl Writer {
     async fn has_sound_chain(&self, node: &DataNode, series: &mut Series) -> bool {
         if let Some(chain) = series.chain.as_mut().filter(|chain| chain.verify_at <= Instant::now()) {
             chain.verify_at = Instant::now() + CHAIN_AGE_MAX;
-            let (name, id) = (format!("{}{VERIFIED}", chain.last.id), &chain.last.id);
+            let name = format!("{}{VERIFIED}", chain.last.id);
+            let id = &chain.last.id;
             let reading = Reading::new(&self.destination, &name, id).yielding_to(node);
             if let Err(error) = reading.chain(checkpoint::Chain::verify).await {
                 tracing::warn!(%error, "the last checkpoint cannot be verified; the next one is full");
@@ -354,10 +359,12 @@ impl Writer {
     /// Takes a snapshot, and gives it an id. A restore takes the highest id as the newest. So ids have the order of the
     /// snapshots, even if an earlier writer's clock was ahead.
     pub(super) fn take(&self, node: &DataNode, answers: Answers, since: Option<&Mark>) -> Result<Snapshot> {
-        let (series, mut next_ms) = (checkpoint_series(node)?, self.next_ms.lock());
+        let series = checkpoint_series(node)?;
+        let mut next_ms = self.next_ms.lock();
         let mut snapshot = answers.take(node, since)?;
         let ms = snapshot.header.at_ms.max(*next_ms);
-        (snapshot.header.id, *next_ms) = (new_id(ms, &series), ms.saturating_add(1));
+        snapshot.header.id = new_id(ms, &series);
+        *next_ms = ms.saturating_add(1);
         Ok(snapshot)
     }
 
@@ -371,8 +378,10 @@ impl Writer {
     }
 
     async fn store(&self, node: &DataNode, snapshot: Snapshot, started: Instant) -> Result<CheckpointView> {
-        let (id, is_full) = (snapshot.header.id.clone(), snapshot.header.parent.is_none());
-        let (partial, name) = (format!("{id}{PARTIAL}"), file_name(&id)?);
+        let id = snapshot.header.id.clone();
+        let is_full = snapshot.header.parent.is_none();
+        let partial = format!("{id}{PARTIAL}");
+        let name = file_name(&id)?;
         let mut room = if self.is_local { node.inner.disk_budget.room_bytes() } else { u64::MAX };
         let pieces = encrypt(&self.destination.keys, encode(snapshot, Some(node.clone()))).map(move |piece| {
             let full =
@@ -405,7 +414,8 @@ impl Writer {
         if let Some(file) = &self.mount_file {
             self.destination.check_mount(file).await?;
         }
-        let (own, listing) = (checkpoint_series(node)?, self.destination.list("").await?);
+        let own = checkpoint_series(node)?;
+        let listing = self.destination.list("").await?;
         for suffix in [PARTIAL.to_owned(), format!("{CHANGES}{TEMPORARY}")] {
             for id in ids_in(&listing, &suffix) {
                 // The shipper or another node may still be writing its file.
@@ -450,7 +460,8 @@ impl Writer {
     fn on_verified(&self, view: &CheckpointView, started: Instant) {
         tracing::debug!(file = view.file, bytes = view.bytes, "wrote and verified a checkpoint");
         let mut health = self.health.lock();
-        (health.last, health.failure) = (Some(view.clone()), None);
+        health.last = Some(view.clone());
+        health.failure = None;
         health.measured = Some((Duration::ZERO, started));
     }
 

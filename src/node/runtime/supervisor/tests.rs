@@ -27,7 +27,9 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
     let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
     let notes = node.collection::<Json>("notes").unwrap();
     notes.put("kept", &json!({ "v": 1 })).await.unwrap();
-    let (lock, queue, lease) = (node.lock("l"), node.queue("q"), Duration::from_secs(60));
+    let lock = node.lock("l");
+    let queue = node.queue("q");
+    let lease = Duration::from_secs(60);
     lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
     let mut token = SessionToken::default();
     token.merge(&SessionToken::of_write(ReplicaId { node: node.id(), incarnation: Incarnation([7; 16]) }.key(), 1));
@@ -98,7 +100,8 @@ async fn a_panic_of_a_reader_breaks_the_node() {
 #[tokio::test]
 async fn the_end_of_the_transport_breaks_the_node_but_a_shutdown_does_not() {
     let start = || Node::builder().listen("/ip4/127.0.0.1/tcp/0").start();
-    let (stopped, node) = (start().await.unwrap(), start().await.unwrap());
+    let stopped = start().await.unwrap();
+    let node = start().await.unwrap();
     put(&stopped, "notes/a", json!({})).await;
     stopped.shutdown().await;
     node.data().inner.effects.net.clone().unwrap().shutdown().await;

@@ -45,7 +45,8 @@ impl Store {
             return Ok(false);
         }
         self.prepare(0)?;
-        let (running, mut seen) = (self.runs.compaction.take(), TreeChecksum::default());
+        let running = self.runs.compaction.take();
+        let mut seen = TreeChecksum::default();
         let catalog = self.catalog(&mut seen)?;
         let mut read = |from: &[u8], to: &[u8]| self.read_runs(from, to, &mut seen);
         let due = catalog.first_to_merge(live_bytes.saturating_add(self.runs.excess_bytes));
@@ -81,7 +82,8 @@ impl Store {
             return Ok(false);
         }
         self.prepare(0)?;
-        let (mut batch, mut bytes) = (WriteBatch::default(), 0);
+        let mut batch = WriteBatch::default();
+        let mut bytes = 0;
         self.scan_loose(Tree::Cells, &mut |key, value| {
             batch.put(Tree::Cells, key, value);
             bytes += (key.len() + value.len()) as u64;

@@ -97,7 +97,8 @@ pub(in crate::store) fn exists(dir: &Path) -> Result<bool, DataDirError> {
 /// Encrypts the data key with a new key of the user. After a crash, either the old or the new key works.
 pub(in crate::store) fn change(dir: &Path, old: &Cipher, new: &Cipher) -> Result<(), DataDirError> {
     let message = read(dir)?.ok_or_else(|| KeyError::NothingToChange(dir.into()))?;
-    let (key, path) = (decrypt(dir, &message, old)?, dir.join(NAME));
+    let key = decrypt(dir, &message, old)?;
+    let path = dir.join(NAME);
     let replace = || {
         let owner = fs::metadata(&path)?;
         write(dir, &key, new)?;
@@ -164,7 +165,8 @@ mod tests {
 
     #[test]
     fn a_crash_during_the_first_start_leaves_a_directory_that_starts() {
-        let (dir, user) = (tempfile::tempdir().unwrap(), Cipher::new(&[1; 32]));
+        let dir = tempfile::tempdir().unwrap();
+        let user = Cipher::new(&[1; 32]);
         fs::write(dir.path().join("data.key.tmp"), "folk").unwrap();
         let first = unlock(dir.path(), Some(&user)).unwrap().unwrap();
         fs::write(dir.path().join("node.key.tmp"), "folk").unwrap();
@@ -175,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_damaged_data_key_is_not_taken_for_a_wrong_key() {
-        let (dir, user) = (tempfile::tempdir().unwrap(), Cipher::new(&[1; 32]));
+        let dir = tempfile::tempdir().unwrap();
+        let user = Cipher::new(&[1; 32]);
         unlock(dir.path(), Some(&user)).unwrap();
         let good = fs::read(dir.path().join(NAME)).unwrap();
         for at in 0..good.len() {
@@ -190,7 +193,8 @@ mod tests {
 
     #[test]
     fn an_older_directory_is_refused_and_left_untouched() {
-        let (dir, user) = (tempfile::tempdir().unwrap(), Cipher::new(&[1; 32]));
+        let dir = tempfile::tempdir().unwrap();
+        let user = Cipher::new(&[1; 32]);
         let mut file = [&b"folkmoot-data-key 1\n"[..], &[9; 72]].concat();
         file.extend(xxh3_64(&file).to_le_bytes());
         fs::write(dir.path().join(NAME), &file).unwrap();

@@ -74,7 +74,8 @@ impl CheckpointKeys {
     /// Like [`CheckpointKeys::encrypt`], for a file that comes in pieces.
     pub fn encryptor(&self) -> Encryptor {
         let Some(user) = &self.user else { return Encryptor::default() };
-        let (key, mut file) = (Secret::random(), MAGIC.to_vec());
+        let key = Secret::random();
+        let mut file = MAGIC.to_vec();
         for cipher in [user, self.data.as_ref().unwrap_or(user)] {
             file.extend(cipher.encrypt(Place::FileKey, key.as_slice()));
         }
@@ -136,7 +137,8 @@ impl Decryptor {
         let head_bytes = HEAD_BYTES.saturating_sub(self.stored);
         self.stored += piece.len();
         let Some(cipher) = &self.cipher else { return Ok(piece) };
-        let (stored, stored_bytes) = (piece.get(head_bytes..), self.file_bytes.saturating_sub(HEAD_BYTES));
+        let stored = piece.get(head_bytes..);
+        let stored_bytes = self.file_bytes.saturating_sub(HEAD_BYTES);
         let content = stored.and_then(|stored| chunks::decrypt(cipher, 0, stored_bytes, self.content, stored));
         content.inspect(|content| self.content += content.len()).ok_or(EnvelopeError::Damaged)
     }
@@ -177,7 +179,8 @@ mod tests {
 
     #[test]
     fn damage_never_looks_like_a_wrong_key() {
-        let (keys, whole_chunks) = (checkpoint_keys(1, None), CheckpointKeys::start_bytes(1));
+        let keys = checkpoint_keys(1, None);
+        let whole_chunks = CheckpointKeys::start_bytes(1);
         let mut file = keys.encrypt(vec![5; 20_000]);
         for at in (MAGIC.len()..HEAD_BYTES + 50).chain([whole_chunks, file.len() - 1]) {
             assert_eq!(keys.decrypt(file[..at].to_vec()), Err(EnvelopeError::Damaged), "cut at {at}");

@@ -60,7 +60,8 @@ fn writes() -> Vec<(&'static str, Value)> {
 #[tokio::test]
 async fn every_operation_that_honours_keys_replays_its_first_answer_and_writes_nothing() {
     let server = Server::start().await;
-    let (mut answers, mut tested) = (Vec::new(), BTreeSet::new());
+    let mut answers = Vec::new();
+    let mut tested = BTreeSet::new();
     for (n, (route, body)) in writes().into_iter().enumerate() {
         let first = send(&server, &n.to_string(), route, body).await;
         assert_eq!((first.status, first.header("idempotent-replayed")), (200, ""), "{route}: {}", first.value());

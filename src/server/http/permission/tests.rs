@@ -165,7 +165,8 @@ async fn every_operation_refuses_missing_and_invalid_tokens_and_foreign_pages() 
     let unknown = Holder { server: &server, id: String::new(), authorization: format!("{}x", admin.authorization) };
     let before = server.node.cluster().status();
     for operation in operations() {
-        let (method, path) = (operation.method.as_str(), path(operation, "things", "a"));
+        let method = operation.method.as_str();
+        let path = path(operation, "things", "a");
         let anonymous = server.json(method, &path, json!({})).await;
         assert!(!text(&anonymous).contains(before.cluster_id.as_deref().unwrap()), "{operation:?}");
         if lowest_role(operation).is_none() {
@@ -218,17 +219,16 @@ async fn every_operation_needs_the_collection_of_its_path() {
 /// Tries every way to read and write the document `name`.
 async fn assert_out_of_reach(holder: &Holder<'_>, name: &str) {
     let address: Address = name.parse().unwrap();
-    let (collection, id) = (address.collection(), address.id());
+    let collection = address.collection();
+    let id = address.id();
     let before = holder.server.node.read(&address).unwrap().document;
     let of_path = |operation: &&Operation| {
         operation.path.contains("{collection}") || operation.path.starts_with(&format!("/v1/{collection}"))
     };
     let requests = operations().filter(of_path).filter(|it| !it.id.contains("Conflict") && !is_of_cluster(it));
     let mut requests: Vec<_> = requests.map(|it| (it.method.as_str(), path(it, collection, id), json!({}))).collect();
-    let (put, exported) = (
-        json!({ "op": "put", "collection": collection, "id": id, "fields": {} }),
-        json!({ "collection": collection, "id": id, "fields": {} }),
-    );
+    let put = json!({ "op": "put", "collection": collection, "id": id, "fields": {} });
+    let exported = json!({ "collection": collection, "id": id, "fields": {} });
     requests.extend([
         ("POST", "/v1/batch".to_owned(), json!({ "writes": [put] })),
         ("POST", "/v1/import".to_owned(), json!({ "documents": [exported] })),
@@ -286,7 +286,8 @@ async fn only_admins_reach_system_collections() {
 async fn lists_of_conflicts_and_locks_show_only_the_documents_of_the_token() {
     let server = Server::with_tokens().await;
     let holder = server.holder(json!({ "name": "t", "role": "write", "collections": ["open", "locks/open"] })).await;
-    let (open, closed) = (server.plant_conflict("open/a").await, server.plant_conflict("closed/a").await);
+    let open = server.plant_conflict("open/a").await;
+    let closed = server.plant_conflict("closed/a").await;
     for name in ["open", "closed", "closed/a"] {
         server.node.lock(name).acquire("ada", Duration::from_secs(60), Duration::ZERO).await.unwrap();
     }
@@ -315,7 +316,8 @@ async fn a_conflict_of_a_rule_over_another_collection_needs_both_collections() {
     let both = json!({ "name": "both", "role": "read", "collections": ["hosts", "servers", "inboxes"] });
     let both = server.holder(both).await;
     let watch = async |holder: &Holder<'_>| server.events("/v1/watch?conflicts=true", &holder.header_line()).await;
-    let (mut of_one, mut of_both) = (watch(&one).await, watch(&both).await);
+    let mut of_one = watch(&one).await;
+    let mut of_both = watch(&both).await;
     let next_conflict = async |events: &mut Events| loop {
         let (name, _, note) = events.next().await.unwrap();
         if name.starts_with("conflict") {
@@ -393,14 +395,16 @@ async fn a_request_does_nothing_if_its_token_is_revoked_while_it_waits() {
     let server = Server::with_tokens().await;
     let holder = server.holder(json!({ "name": "t", "role": "admin" })).await;
     let head = |path: &str, body: &str| {
-        let (token, len) = (holder.header_line(), body.len());
+        let token = holder.header_line();
+        let len = body.len();
         format!("POST {path} HTTP/1.1\r\nhost: HOST\r\n{token}expect: 100-continue\r\ncontent-length: {len}\r\n\r\n")
     };
     // The interim answer shows that the node has accepted the token, and waits for the body.
     let grant = r#"{"name":"back","role":"admin"}"#;
     let mut delayed = server.begin(&head("/v1/tokens", grant)).await;
     delayed.read_exact(&mut [0; 25]).await.unwrap();
-    let (lock, wait) = (server.node.lock("l"), r#"{"holder":"eve","lease_ms":60000,"wait_ms":20000}"#);
+    let lock = server.node.lock("l");
+    let wait = r#"{"holder":"eve","lease_ms":60000,"wait_ms":20000}"#;
     let held = lock.acquire("ada", Duration::from_secs(60), Duration::ZERO).await.unwrap();
     let waiter = server.begin(&(head("/v1/locks/l", wait) + wait)).await;
     while lock.read().await.unwrap().waiting.is_empty() {}
@@ -439,7 +443,8 @@ async fn a_token_above_its_rate_is_refused_and_other_tokens_go_on() {
     let server = Server::with_tokens().await;
     let slow = server.holder(json!({ "name": "slow", "role": "read", "rate": 3 })).await;
     let other = server.holder(json!({ "name": "other", "role": "read", "rate": 3 })).await;
-    let (start, mut accepted) = (std::time::Instant::now(), 0.0);
+    let start = std::time::Instant::now();
+    let mut accepted = 0.0;
     let refused = loop {
         match slow.get("/healthz").await {
             answer if answer.status == 200 => accepted += 1.0,
@@ -512,7 +517,8 @@ async fn a_token_of_one_vm_cannot_move_a_worker_off_its_drained_host() {
     // A worker that has sent no request yet, so that the first one counts.
     let fields = json!({ "automatic": { "host": "drained" }, "status": "active" }).as_object().unwrap().clone();
     server.node.data().write_by(|_| vec![("workers/w".parse().unwrap(), Write::Put(fields))]).unwrap();
-    let (moved, host) = (json!({ "worker": "w", "host": "other" }), || server.node.workers().get("w").unwrap().host);
+    let moved = json!({ "worker": "w", "host": "other" });
+    let host = || server.node.workers().get("w").unwrap().host;
     assert_eq!(holder.ask("POST", "/v1/vms/a/heartbeat", moved.clone()).await.status, 200);
     assert_eq!(host().as_deref(), Some("drained"));
     server.json("POST", "/v1/vms/a/heartbeat", moved).await;
@@ -530,7 +536,8 @@ async fn a_token_for_knowledge_cannot_test_guesses_against_the_memory() {
         let item = json!({ "id": "guess", "type": "fact", "content": fact(guess) });
         assert_eq!(holder.ask("POST", "/v1/knowledge", item).await.value()["findings"], json!([]));
         let is_marked = |list: Value| ["disputed", "superseded_by"].iter().any(|it| !list["items"][0][it].is_null());
-        let (all, own) = (server.get("/v1/knowledge?superseded=true").await, holder.get("/v1/knowledge").await.value());
+        let all = server.get("/v1/knowledge?superseded=true").await;
+        let own = holder.get("/v1/knowledge").await.value();
         assert!(guess == 4711 || is_marked(all.value()), "{}", text(&all));
         assert!(own["items"][0]["id"] == "guess" && !is_marked(own.clone()), "{own}");
         holder.ask("DELETE", "/v1/docs/knowledge/guess", Value::Null).await;

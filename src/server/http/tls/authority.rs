@@ -52,7 +52,8 @@ impl Authority {
         // A trust store finds a CA by its name, so two clusters need different names.
         let suffix = hex::encode(&key_hash[..4]);
         let mut params = named(CertificateParams::default(), &format!("Folkmoot CA {suffix}"));
-        (params.not_before, params.not_after) = (date_time_ymd(2000, 1, 1), date_time_ymd(2200, 1, 1));
+        params.not_before = date_time_ymd(2000, 1, 1);
+        params.not_after = date_time_ymd(2200, 1, 1);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         Ok(Self { issuer: CertifiedIssuer::self_signed(params, key)?, key_hash })
@@ -67,7 +68,8 @@ impl Authority {
     pub fn issue(&self, names: Vec<String>, from_s: u64, expires_s: u64) -> Result<Certificate, IssueError> {
         let time = |seconds| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
         let mut params = named(CertificateParams::new(names)?, "Folkmoot node");
-        (params.not_before, params.not_after) = (time(from_s), time(expires_s));
+        params.not_before = time(from_s);
+        params.not_after = time(expires_s);
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];

@@ -88,7 +88,8 @@ impl CertificateFiles {
 }
 
 fn read_pair(chain_path: &Path, key_path: &Path) -> Result<Certificate, CertificateError> {
-    let (chain_file, key_file) = (chain_path.display(), key_path.display());
+    let chain_file = chain_path.display();
+    let key_file = key_path.display();
     let no_chain = || CertificateError(format!("{chain_file} (tls_cert) is not a complete certificate in PEM format"));
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(chain_path)?).collect();
     let chain = chain.map_err(|_| no_chain())?;
@@ -139,7 +140,8 @@ fn start_s(certificate: &CertificateDer<'_>) -> Option<u64> {
 
 /// `rustls` reports the dates of a certificate only in an error. So the callers pass a `time` that is out of range.
 fn error_at(certificate: &CertificateDer<'_>, time: Duration) -> Option<rustls::CertificateError> {
-    let (parsed, roots) = (ParsedCertificate::try_from(certificate).ok()?, rustls::RootCertStore::empty());
+    let parsed = ParsedCertificate::try_from(certificate).ok()?;
+    let roots = rustls::RootCertStore::empty();
     match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], UnixTime::since_unix_epoch(time), &[]) {
         Err(rustls::Error::InvalidCertificate(error)) => Some(error),
         _ => None,
@@ -158,7 +160,8 @@ mod tests {
 
     /// A certificate that is valid for 20 years and expires when `year` starts, and its key.
     fn pair(year: i32) -> (String, String) {
-        let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+        let key = rcgen::KeyPair::generate().unwrap();
+        let mut params = rcgen::CertificateParams::default();
         params.not_before = rcgen::date_time_ymd(year - 20, 1, 1);
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
         (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
@@ -167,9 +170,13 @@ mod tests {
     #[test]
     fn only_a_complete_and_valid_pair_replaces_the_certificate() {
         let dir = tempfile::tempdir().unwrap();
-        let (chain, key) = (dir.path().join("chain.pem"), dir.path().join("key.pem"));
+        let chain = dir.path().join("chain.pem");
+        let key = dir.path().join("key.pem");
         let write = |pair: (&str, &str)| fs::write(&chain, pair.0).and_then(|()| fs::write(&key, pair.1)).unwrap();
-        let (old, new, expired, early) = (pair(2040), pair(2041), pair(2020), pair(2070));
+        let old = pair(2040);
+        let new = pair(2041);
+        let expired = pair(2020);
+        let early = pair(2070);
         write((&old.0, &old.1));
         let files = CertificateFiles::load(&chain, &key).unwrap();
         let mut now_s = NOW_S;

@@ -103,7 +103,8 @@ impl Tls {
         let resolver = Arc::new(Resolver { tls: self.clone(), address });
         let mut config = builder.with_no_client_auth().with_cert_resolver(resolver);
         // A resumed session skips the certificate, so the client would not notice a new CA.
-        (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
         config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         ServerConnection::new(Arc::new(config))
     }

@@ -70,7 +70,8 @@ impl Issuer {
         }
         let names: BTreeSet<String> =
             self.names.iter().chain(&*observed).cloned().chain([address.to_string()]).collect();
-        let (from_s, expires_s) = (now_s.saturating_sub(SKEW_S_MAX), now_s + RENEW_AFTER_S + SKEW_S_MAX);
+        let from_s = now_s.saturating_sub(SKEW_S_MAX);
+        let expires_s = now_s + RENEW_AFTER_S + SKEW_S_MAX;
         let certificate = authority.issue(names.into_iter().collect(), from_s, expires_s)?;
         if issued.len() >= CERTIFICATES_MAX {
             issued.clear();
@@ -127,7 +128,8 @@ mod tests {
         roots.add(CertificateDer::from_pem_slice(Authority::derive(seed).unwrap().pem().as_bytes()).unwrap()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
-        let (chain, at) = (&certificate.key.cert, UnixTime::since_unix_epoch(std::time::Duration::from_secs(at_s)));
+        let chain = &certificate.key.cert;
+        let at = UnixTime::since_unix_epoch(std::time::Duration::from_secs(at_s));
         verifier.verify_server_cert(&chain[0], &chain[1..], &name.try_into().unwrap(), &[], at).is_ok()
     }
 

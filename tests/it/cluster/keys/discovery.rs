@@ -15,7 +15,8 @@ const NO_SUCH_NAME: Option<(u8, u8)> = Some((3, 0));
 
 /// Asks for the SRV records of `web.service.folkmoot`.
 fn ask_dns(server: &str) -> Option<(u8, u8)> {
-    let (socket, mut answer) = (UdpSocket::bind("127.0.0.1:0").unwrap(), [0; 512]);
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let mut answer = [0; 512];
     socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
     socket.send_to(b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x03web\x07service\x08folkmoot\0\0\x21\0\x01", server).unwrap();
     socket.recv(&mut answer).ok()?;

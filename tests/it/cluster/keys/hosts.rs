@@ -33,9 +33,12 @@ async fn a_second_host_joins_with_the_printed_command_and_a_third_reads_with_a_t
     // The names of the namespaces contain the id of this process. So no other test may use them now.
     let room = Cluster::start_alone(0).await;
     let hosts = Hosts::new(3, Network::default(), 1).unwrap();
-    let (dir, seats) = (room.dir(), hosts.seats());
-    let (first, second) = (seats[0].namespace.as_str(), seats[1].namespace.as_str());
-    let (terminal, log) = (dir.join("terminal"), dir.join("log"));
+    let dir = room.dir();
+    let seats = hosts.seats();
+    let first = seats[0].namespace.as_str();
+    let second = seats[1].namespace.as_str();
+    let terminal = dir.join("terminal");
+    let log = dir.join("log");
 
     // `script` gives the node a terminal. The node stops when this terminal closes, even under `nohup`.
     let line = format!("exec {PROGRAM} run --exit-with-parent --listen 0.0.0.0:7118 --api 0.0.0.0:7117");
@@ -52,7 +55,8 @@ async fn a_second_host_joins_with_the_printed_command_and_a_third_reads_with_a_t
     };
     for (round, join) in [&["--join", &string][..], &[]].into_iter().enumerate() {
         let _second = start(on(second, dir, &[&[PROGRAM, "run"], join].concat()), &log);
-        let (document, read_log) = (format!("vms/{round}"), async || fs::read_to_string(&log).unwrap());
+        let document = format!("vms/{round}");
+        let read_log = async || fs::read_to_string(&log).unwrap();
         ask(first, &["put", &document, r#"{"state":"running"}"#]);
         eventually("the document", async || ask(second, &["get", &document]), |got| got.contains("running")).await;
         eventually("the advice", read_log, |log| log.contains("run `folkmoot invite` on a member")).await;
@@ -61,7 +65,8 @@ async fn a_second_host_joins_with_the_printed_command_and_a_third_reads_with_a_t
         assert!(!read_log().await.contains(secret_part(&string)), "only a terminal gets the string");
     }
 
-    let (third, url) = (seats[2].namespace.as_str(), format!("https://{}:7117", seats[0].address));
+    let third = seats[2].namespace.as_str();
+    let url = format!("https://{}:7117", seats[0].address);
     let succeed = |host, words: &[&str]| {
         let output = on(host, dir, &[&[PROGRAM], words].concat()).output().unwrap();
         assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));

@@ -28,7 +28,8 @@ async fn save(node: &Node) -> Launch {
 #[ignore = "slow"]
 async fn client_strings_survive_two_restores_with_a_join_string_from_before_a_rotation() {
     let (mut cluster, string) = keyed(1).await;
-    let (kept, revoked) = (client_string(&cluster[0], "kept").await, client_string(&cluster[0], "revoked").await);
+    let kept = client_string(&cluster[0], "kept").await;
+    let revoked = client_string(&cluster[0], "revoked").await;
     cluster[0].cli(&["token", "rm", "revoked"]).await.ok();
     cluster[0].cli(&["keys", "rotate"]).await.ok();
     for _ in 0..2 {
@@ -66,7 +67,8 @@ async fn a_restore_keeps_the_ca_of_its_join_string_and_no_other() {
     let (mut cluster, _) = keyed(1).await;
     let early = client_string(&cluster[0], "early").await;
     cluster[0].cli(&["keys", "rotate", "--ca"]).await.ok();
-    let (late, string) = (client_string(&cluster[0], "late").await, invite(&cluster[0]).await);
+    let late = client_string(&cluster[0], "late").await;
+    let string = invite(&cluster[0]).await;
     let launch = save(&cluster[0]).await;
     cluster.nodes.clear();
     cluster.launch(launch.joining(&string)).await;

@@ -25,7 +25,8 @@ async fn a_rotation_under_load_refuses_no_write_and_an_away_node_is_told_how_to_
     sees_down(&cluster[0], 1).await;
     sees_down(&cluster[1], 1).await;
     let lost = (links_lost(&cluster[0]).await, links_lost(&cluster[1]).await);
-    let (is_done, written) = (Cell::new(false), Cell::new(0));
+    let is_done = Cell::new(false);
+    let written = Cell::new(0);
     let write = async |node: &Node| {
         while !is_done.get() {
             // This write fails unless the other node confirms it.
@@ -78,8 +79,8 @@ async fn a_stranger_without_the_key_or_with_a_retired_key_learns_nothing() {
     is_told_to_join_again(&cluster[outdated]).await;
     cluster[keyless].http.shows("/v1/cluster", |view| view["joining"][0]["last_error"].is_string()).await;
     for stranger in [keyless, outdated] {
-        let (view, peers) =
-            (cluster[stranger].http.cluster().await, cluster[stranger].http.get("/v1/peers").await.ok());
+        let view = cluster[stranger].http.cluster().await;
+        let peers = cluster[stranger].http.get("/v1/peers").await.ok();
         let known = format!("{view} {peers} {}", cluster[stranger].stderr());
         assert!(!known.contains(&id) && !known.contains(cluster[0].id()), "{known}");
     }
@@ -151,7 +152,8 @@ async fn a_member_confirms_a_key_only_from_its_disk_and_an_interrupted_rotation_
     // A directory with the name of the temporary file makes every write of the keys fail.
     let obstacle = cluster[2].launch.data_dir.join("cluster.keys.tmp");
     fs::create_dir(&obstacle).unwrap();
-    let (http, has_next) = (cluster[0].http.clone(), |keys: &Value| keys.to_string().contains(r#""next":2"#));
+    let http = cluster[0].http.clone();
+    let has_next = |keys: &Value| keys.to_string().contains(r#""next":2"#);
     let rotating = tokio::spawn(async move { http.send("POST", "/v1/keys/rotate", &[], "").await });
     eventually("the failed write", async || cluster[2].stderr(), |log| log.contains("was not stored")).await;
     cluster[1].http.shows("/v1/keys", has_next).await;
@@ -180,7 +182,8 @@ async fn a_member_that_crashes_between_the_offer_and_the_switch_needs_no_new_str
     // Node 1 cannot store the key at first, so the rotation waits.
     let obstacle = cluster[1].launch.data_dir.join("cluster.keys.tmp");
     fs::create_dir(&obstacle).unwrap();
-    let (http, id) = (cluster[0].http.clone(), cluster[2].id().to_owned());
+    let http = cluster[0].http.clone();
+    let id = cluster[2].id().to_owned();
     let rotating = tokio::spawn(async move { http.post("/v1/keys/rotate", Value::Null).await.ok() });
     let has_next = |member: &Value| member["node"] == id.as_str() && member["next"] == 2;
     cluster[0].http.shows("/v1/keys", |keys| keys["members"].as_array().unwrap().iter().any(has_next)).await;
@@ -215,7 +218,10 @@ async fn gets_no_more_data(cluster: &Cluster, node: usize) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_member_without_a_vote_locks_out_a_stolen_host_while_others_are_off() {
-    let (spot, off, stolen, asked) = (1, 2, 3, 4);
+    let spot = 1;
+    let off = 2;
+    let stolen = 3;
+    let asked = 4;
     let mut cluster = keyed_with(&[&["--ephemeral"], &["--vote=off"], &["--vote=off"], &["--vote=off"]]).await;
     cluster[off].kill();
     sees_down(&cluster[asked], 1).await;

@@ -89,7 +89,8 @@ async fn no_orphan_in_the_group_of_a_command_is_left_when_the_next_holder_starts
 
 async fn nothing_is_left_of(script: &str) {
     let cluster = Cluster::start(1).await;
-    let (node, dir) = (&cluster[0], cluster.dir());
+    let node = &cluster[0];
+    let dir = cluster.dir();
     // The command has a tenth of the lease to react to SIGTERM, and its guard has another tenth to kill it.
     let faults = ["killed", "paused", "guard-killed"].map(async |fault| {
         let mut holder = Background::start(node, dir, &format!("lock run {fault} --lease 5s"), script);
@@ -118,7 +119,8 @@ async fn a_command_outlives_its_lease_at_another_node_if_the_first_node_hangs() 
     let token = cluster[0].cli(&create).await.ok().trim().to_owned();
     cluster.agree().await;
     let addresses = cluster.running().map(|node| node.http.base.clone()).collect();
-    let (connect, dir) = (ClientString { addresses, token, ca: None }.encode(), cluster.dir());
+    let connect = ClientString { addresses, token, ca: None }.encode();
+    let dir = cluster.dir();
     let script = "echo > up; until [ -e gate ]; do sleep 0.05; done";
     let mut holder =
         Background::start_with(("FOLKMOOT_CONNECT", &connect), dir, "lock run l --once 01 --lease 2s", script);
@@ -133,7 +135,8 @@ async fn a_command_outlives_its_lease_at_another_node_if_the_first_node_hangs() 
 #[tokio::test]
 async fn a_command_gets_signals_and_leaves_nothing_behind() {
     let cluster = Cluster::start(1).await;
-    let (node, dir) = (&cluster[0], cluster.dir());
+    let node = &cluster[0];
+    let dir = cluster.dir();
     let script = "exec 9> mutex; flock 9; trap 'exit 7' HUP; sleep 60 & echo > up; wait";
     // The guard stops the process that is left after a tenth of the lease.
     let mut holder = Background::start(node, dir, "lock run l --lease 15s", script);
@@ -165,7 +168,8 @@ async fn a_command_reads_the_terminal_and_gets_ctrl_c() {
     let dir = cluster.dir();
     let script = "trap 'exit 9' INT; read word; echo $word > typed; while :; do sleep 0.05; done";
     std::fs::write(dir.join("job"), script).unwrap();
-    let (program, api) = (env!("CARGO_BIN_EXE_folkmoot"), &cluster[0].http.base);
+    let program = env!("CARGO_BIN_EXE_folkmoot");
+    let api = &cluster[0].http.base;
     let line = format!("exec env --default-signal '{program}' lock run l --api {api} -- sh job");
     // `script` runs the line in a new terminal.
     let mut command = Command::new("script");
@@ -182,7 +186,8 @@ async fn a_command_reads_the_terminal_and_gets_ctrl_c() {
 
 #[tokio::test]
 async fn an_import_restores_a_missing_record_but_does_not_rewind_one() {
-    let [old, new] = [Cluster::start(1).await, Cluster::start(1).await];
+    let old = Cluster::start(1).await;
+    let new = Cluster::start(1).await;
     lock_run(&old[0], "l --once 01", &["true"]).await.ok();
     let backup = old.dir().join("backup");
     std::fs::write(&backup, old[0].cli(&["export"]).await.ok()).unwrap();
@@ -219,7 +224,9 @@ async fn the_guard_has_one_thread_and_a_search_for_the_command_does_not_find_it(
 #[tokio::test]
 async fn a_slow_request_that_gives_up_does_not_release_the_grant_of_its_repetition() {
     let node = folkmoot_node::Node::builder().start().await.unwrap();
-    let (lock, lease, wait) = (node.lock("l"), Duration::from_secs(60), Duration::from_secs(2));
+    let lock = node.lock("l");
+    let lease = Duration::from_secs(60);
+    let wait = Duration::from_secs(2);
     let first = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
     let ask = || lock.acquire_as(RequestId(7), "bob", lease, wait);
     // After this request has joined the queue, nobody polls it. So it stands still, like a request at a paused node.

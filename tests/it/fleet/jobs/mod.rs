@@ -34,7 +34,8 @@ impl Background {
         let files = tempfile::tempdir().unwrap();
         let stream = |name: &str| File::create(files.path().join(name)).unwrap();
         // Under `nohup` or `&`, the tests ignore some signals. The command must not inherit that.
-        let (program, mut command) = (program(), Command::new(TOOLS.join("detached")));
+        let program = program();
+        let mut command = Command::new(TOOLS.join("detached"));
         command.arg(program.get_program()).env("PATH", format!("{}:{}", TOOLS.display(), env::var("PATH").unwrap()));
         program.get_envs().for_each(|(removed, _)| _ = command.env_remove(removed));
         command.args(words.split(' ')).args(["--", "sh", "-c", script]).env(variable.0, variable.1);

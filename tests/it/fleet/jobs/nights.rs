@@ -109,13 +109,16 @@ async fn pass_night(cluster: &mut Cluster, night: &str, (fault, target): (Fault,
 #[ignore = "slow"]
 async fn a_nightly_job_runs_exactly_once_or_the_night_is_reported() {
     let number = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (nights, seed) = (number("FOLKMOOT_NIGHTS", 3), number("FOLKMOOT_SEED", 1));
-    let (mut cluster, mut rng) = (Cluster::start(HOSTS).await, StdRng::seed_from_u64(seed));
+    let nights = number("FOLKMOOT_NIGHTS", 3);
+    let seed = number("FOLKMOOT_SEED", 1);
+    let mut cluster = Cluster::start(HOSTS).await;
+    let mut rng = StdRng::seed_from_u64(seed);
     cluster.voters(HOSTS).await;
     let mut states: BTreeMap<String, u64> = BTreeMap::new();
     let lines = |cluster: &Cluster, file: String| read(cluster.dir().join(file)).lines().count();
     for number in 1..=nights {
-        let (night, (fault, target)) = (format!("{number:04}"), plan(number, &mut rng));
+        let night = format!("{number:04}");
+        let (fault, target) = plan(number, &mut rng);
         println!("seed {seed}, night {night}: {fault:?}, {target:?}");
         let codes = pass_night(&mut cluster, &night, (fault, target)).await;
 

@@ -71,7 +71,8 @@ async fn one_qemu_runs_on_three_hosts_through_faults() {
     assert_eq!(obstacle(), None);
     Command::new("qemu-system-x86_64").arg("--version").output().expect("qemu is installed");
     let number = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (count, seed) = (number("FOLKMOOT_FAULTS", 3) as usize, number("FOLKMOOT_SEED", 1));
+    let count = number("FOLKMOOT_FAULTS", 3) as usize;
+    let seed = number("FOLKMOOT_SEED", 1);
     let mut rng = StdRng::seed_from_u64(seed);
     let mut faults: Vec<Fault> = FAULTS.into_iter().cycle().take(count).collect();
     faults.shuffle(&mut rng);
@@ -160,7 +161,8 @@ impl Fleet {
     }
 
     async fn suffer(&mut self, fault: Fault, round: usize, rng: &mut StdRng) {
-        let (old, dir) = (self.settled().await, self.dir.clone());
+        let old = self.settled().await;
+        let dir = self.dir.clone();
         let jobs = if matches!(fault, Fault::Short(_)) { self.jobs(old.host, round).await } else { Vec::new() };
         let is_undisturbed = async || {
             assert_eq!(qemus(&dir), [old]);

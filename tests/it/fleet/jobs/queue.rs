@@ -72,7 +72,8 @@ async fn a_worker_stores_results_and_follows_the_retry_rules_until_the_queue_is_
 #[tokio::test]
 async fn a_worker_stops_a_cancelled_task_and_finishes_the_others_until_a_second_signal() {
     let cluster = Cluster::start(1).await;
-    let (node, dir) = (&cluster[0], cluster.dir());
+    let node = &cluster[0];
+    let dir = cluster.dir();
     let mut worker = Background::start(node, dir, "queue work q --jobs 3 --lease 12s", RUNS_PAYLOAD);
     for id in ["cancelled", "finished", "stopped"] {
         let script = format!("exec 9> {id}.mutex; flock 9; echo > {id}.up; until [ -e {id} ]; do sleep 0.05; done");
@@ -99,7 +100,8 @@ async fn a_worker_stops_a_cancelled_task_and_finishes_the_others_until_a_second_
 #[tokio::test]
 async fn a_stop_of_all_processes_uses_up_no_attempt() {
     let cluster = Cluster::start(1).await;
-    let (node, dir) = (&cluster[0], cluster.dir());
+    let node = &cluster[0];
+    let dir = cluster.dir();
     let mut worker = Background::start(node, dir, "queue work q --jobs 2", RUNS_PAYLOAD);
     for (id, trap) in [("killed", "-"), ("exits", "'exit 1'")] {
         let script = format!("trap {trap} TERM; echo > {id}; until [ -e stop ]; do sleep 0.05; done; kill 0");
@@ -117,7 +119,8 @@ async fn a_stop_of_all_processes_uses_up_no_attempt() {
 #[tokio::test]
 async fn a_job_goes_on_while_another_job_waits_for_a_reader_of_stdout() {
     let cluster = Cluster::start(1).await;
-    let (node, dir) = (&cluster[0], cluster.dir());
+    let node = &cluster[0];
+    let dir = cluster.dir();
     let (mut stdout, _unread) = UnixStream::pair().unwrap();
     stdout.set_nonblocking(true).unwrap();
     while !stdout.write(&[0; 4_096]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {}
@@ -134,7 +137,8 @@ async fn a_job_goes_on_while_another_job_waits_for_a_reader_of_stdout() {
 #[tokio::test]
 async fn the_deepest_accepted_json_can_be_listed_and_imported_again() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     // Brackets in a string do not count, also after an escaped quote.
     let nested = |levels: usize| (0..levels).fold(json!(format!("\"{}", "[".repeat(200))), |inner, _| json!([inner]));
     create(node, "t", "true").await;

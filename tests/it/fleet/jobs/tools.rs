@@ -28,7 +28,8 @@ pub static TOOLS: LazyLock<PathBuf> = LazyLock::new(|| {
     // Another run of the tests may be using the programs.
     let scratch = tempfile::tempdir_in(&tools).unwrap();
     for (name, code) in [("flock", FLOCK), ("detached", DETACHED)] {
-        let (source, built) = (scratch.path().join("main.c"), scratch.path().join(name));
+        let source = scratch.path().join("main.c");
+        let built = scratch.path().join(name);
         fs::write(&source, code).unwrap();
         assert!(Command::new("cc").arg("-o").args([&built, &source]).status().unwrap().success());
         fs::rename(built, tools.join(name)).unwrap();

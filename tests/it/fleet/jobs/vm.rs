@@ -252,7 +252,8 @@ async fn with_manual_failover_a_vm_outlives_a_node_that_hangs_before_the_first_r
 #[ignore = "slow: waits for several starts, and for an alert"]
 async fn with_manual_failover_a_vm_starts_again_only_on_its_own_worker_until_a_person_moves_it() {
     let site = Site::manual("pinned").await;
-    let (http, oak_pids) = (&site.cluster[0].http, site.cluster.dir().join("oak.pids"));
+    let http = &site.cluster[0].http;
+    let oak_pids = site.cluster.dir().join("oak.pids");
     let next_start = async |worker: &str| {
         let pids = site.line(&format!("{worker}.pids")).await;
         std::fs::remove_file(site.cluster.dir().join(format!("{worker}.pids"))).unwrap();

@@ -20,7 +20,8 @@ async fn a_standby_takes_over_an_http_check_and_gives_it_back() {
     all_show(&cluster, "web", |it| it["available"] == true && it["last_check"]["node"] == "node-0").await;
 
     cluster[0].freeze();
-    let (standby, path) = (&cluster[1].http, "/v1/services/web");
+    let standby = &cluster[1].http;
+    let path = "/v1/services/web";
     standby.shows(path, |it| it["available"] == true && it["last_check"]["node"] == "node-1").await;
     assert_eq!(events(&cluster[1], "web", "opened").await, [Value::Null; 0]);
     web.answer(500);
@@ -36,7 +37,8 @@ async fn a_standby_takes_over_an_http_check_and_gives_it_back() {
 #[tokio::test]
 async fn a_pause_of_the_node_or_a_missing_program_is_not_a_failure_of_the_service() {
     let cluster = cluster_with(1, &["--check-commands=typo=no-such-program".to_owned()]).await;
-    let (node, listener) = (&cluster[0], TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let node = &cluster[0];
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let check = json!({ "http": format!("http://{}/", listener.local_addr().unwrap()) });
     add(node, "web", json!({ "check": check, "timeout_ms": 3_000, "failures": 1 })).await;
     let (mut stream, _) = listener.accept().await.unwrap();
@@ -57,8 +59,10 @@ async fn a_pause_of_the_node_or_a_missing_program_is_not_a_failure_of_the_servic
 
 #[tokio::test]
 async fn hanging_checks_are_limited_and_do_not_delay_a_healthy_service() {
-    let (cluster, web) = (cluster_with(1, &[]).await, Mock::start(free_port(), &[200]).await);
-    let (node, socket) = (&cluster[0], TcpSocket::new_v4().unwrap());
+    let cluster = cluster_with(1, &[]).await;
+    let web = Mock::start(free_port(), &[200]).await;
+    let node = &cluster[0];
+    let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let silent = socket.listen(512).unwrap();
     add(node, "web", json!({ "check": { "http": web.url() }, "interval_ms": 200 })).await;
@@ -78,7 +82,8 @@ async fn hanging_checks_are_limited_and_do_not_delay_a_healthy_service() {
 
 #[tokio::test]
 async fn the_first_check_shows_a_wrong_target_and_a_wrong_recovery_command() {
-    let (cluster, web) = (cluster_with(1, &[]).await, Mock::start(free_port(), &[404, 200, 404]).await);
+    let cluster = cluster_with(1, &[]).await;
+    let web = Mock::start(free_port(), &[404, 200, 404]).await;
     let define = async |failures: u32| {
         let spec = json!({ "check": { "http": web.url() }, "failures": failures, "recover": "typo" });
         add(&cluster[0], "web", spec).await;
@@ -100,7 +105,8 @@ async fn a_new_definition_ends_the_running_check() {
     let pids = dir.path().join("pids");
     let cluster = cluster_with(1, &[format!("--check-commands=hangs=echo $$ >> {}; sleep 60", pids.display())]).await;
     for failures in [1, 2] {
-        let (check, ms) = (json!({ "command": "hangs" }), 60_000);
+        let check = json!({ "command": "hangs" });
+        let ms = 60_000;
         add(&cluster[0], "app", json!({ "check": check, "interval_ms": ms, "timeout_ms": ms, "failures": failures }))
             .await;
         eventually("the start of the check", async || lines(&pids).len(), |count| *count == failures).await;
@@ -110,7 +116,8 @@ async fn a_new_definition_ends_the_running_check() {
 
 #[tokio::test]
 async fn services_that_begin_together_are_spread_over_their_interval() {
-    let (cluster, web) = (cluster_with(1, &[]).await, Mock::start(free_port(), &[200]).await);
+    let cluster = cluster_with(1, &[]).await;
+    let web = Mock::start(free_port(), &[200]).await;
     // Without spreading, no second check would begin within the limit of this test.
     let spec = json!({ "check": { "http": web.url() }, "interval_ms": 25_000, "owner": "node-0" });
     let fields = json!({ "health_check": spec });
@@ -121,7 +128,8 @@ async fn services_that_begin_together_are_spread_over_their_interval() {
 
 #[tokio::test]
 async fn a_copy_of_an_old_report_does_not_make_a_service_available() {
-    let (mut cluster, web) = (cluster_with(2, &[]).await, Mock::start(free_port(), &[200]).await);
+    let mut cluster = cluster_with(2, &[]).await;
+    let web = Mock::start(free_port(), &[200]).await;
     add(&cluster[0], "web", json!({ "check": { "http": web.url() }, "interval_ms": 600_000, "failures": 1 })).await;
     all_show(&cluster, "web", |it| it["available"] == true).await;
     let mut old = cluster[1].http.fields("services/web").await;

@@ -30,7 +30,8 @@ fn operations(records: &[&Record]) -> Vec<Operation<Register>> {
             _ => record.return_us.cast_signed(),
         };
         let lower_ranks = rank(record).map(|rank| ranks.partition_point(|other| *other < rank));
-        let (call_time, op) = (record.call_us.cast_signed(), ((*record).clone(), lower_ranks));
+        let call_time = record.call_us.cast_signed();
+        let op = ((*record).clone(), lower_ranks);
         Some(Operation { client_id: None, call_time, return_time, op, metadata: None })
     };
     records.iter().filter_map(operation).collect()
@@ -130,7 +131,9 @@ impl Register {
     fn show(&mut self, token: u64, holder: Option<&String>, may_pass: bool) -> bool {
         let is_withdrawn = token == self.token && holder.is_none() && self.lease_until_us.is_none();
         if is_withdrawn || token > self.token && may_pass {
-            (self.token, self.holder, self.lease_until_us) = (token, holder.cloned(), None);
+            self.token = token;
+            self.holder = holder.cloned();
+            self.lease_until_us = None;
         }
         self.token == token && self.holder.as_ref() == holder
     }
@@ -144,7 +147,8 @@ impl Register {
     /// Ends the grant with this token. Returns false if the lock has another token.
     fn end(&mut self, token: u64) -> bool {
         if self.token == token {
-            (self.holder, self.lease_until_us) = (None, None);
+            self.holder = None;
+            self.lease_until_us = None;
         }
         self.token == token
     }

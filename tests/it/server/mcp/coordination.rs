@@ -15,7 +15,8 @@ async fn an_agent_finds_a_pending_task_and_learns_that_it_is_cancelled() {
     assert_eq!(found["items"], json!([{ "id": id, "fields": { "state": "pending" } }]));
 
     let token = call(http, "claim_task", json!({ "queue": "q", "worker": "ada", "wait_seconds": 10 })).await;
-    let (token, name) = (&token["token"], id.as_str().unwrap());
+    let token = &token["token"];
+    let name = id.as_str().unwrap();
     assert_eq!(call(http, "find_documents", pending).await["items"], json!([]));
     for (tool, argument) in [("report_progress", "progress"), ("complete_task", "result")] {
         let stolen = request(tool, json!({ "id": id, "token": 999, argument: 1 }));

@@ -22,7 +22,8 @@ struct User {
 
 impl User {
     fn new(cluster: &Cluster, api: &str) -> Self {
-        let (config, data_dir) = (cluster.dir().join("user.toml"), cluster.dir().join("user"));
+        let config = cluster.dir().join("user.toml");
+        let data_dir = cluster.dir().join("user");
         // Without `trust_loopback`, the command never tries the default port, where the developer may run a node.
         let ports = format!("api = '{api}'\nlisten = '/ip4/127.0.0.1/tcp/0'\ntrust_loopback = 'off'");
         fs::write(&config, format!("data_dir = '{}'\n{ports}\n", data_dir.display())).unwrap();
@@ -118,7 +119,8 @@ async fn clients_that_start_together_share_one_node_which_outlives_them() {
 #[tokio::test]
 async fn other_users_need_a_token_for_a_started_node_unless_its_settings_trust_them() {
     for (setting, status) in [("", 401), ("trust_loopback = 'on'", 200)] {
-        let (cluster, api) = (Cluster::empty().await, format!("127.0.0.1:{}", free_port()));
+        let cluster = Cluster::empty().await;
+        let api = format!("127.0.0.1:{}", free_port());
         let user = User::new(&cluster, &api);
         let settings = fs::read_to_string(&user.config).unwrap().replace("trust_loopback = 'off'", setting);
         fs::write(&user.config, settings).unwrap();
@@ -151,7 +153,8 @@ async fn a_restart_after_an_upgrade_keeps_the_log_and_limits_its_size() {
     install();
     user.run(&["mcp", "stop"]).await.ok();
 
-    let (log, old) = (user.data_dir.join("mcp.log"), user.data_dir.join("mcp.log.old"));
+    let log = user.data_dir.join("mcp.log");
+    let old = user.data_dir.join("mcp.log.old");
     fs::write(&log, "the cause of a crash\n").unwrap();
     succeeded(agent.ask(request("read_graph", json!({}))).await);
     fs::OpenOptions::new().write(true).open(&log).unwrap().set_len(4 << 20).unwrap();
@@ -268,8 +271,10 @@ async fn the_node_runs_in_the_directory_of_its_settings() {
 #[tokio::test]
 async fn an_import_merges_a_memory_into_that_of_another_cluster() {
     let cluster = Cluster::start(1).await;
-    let (user, file) = (User::new(&cluster, "127.0.0.1:0"), cluster.dir().join("memory.jsonl"));
-    let (path, long) = (file.to_str().unwrap(), "é".repeat(10_000));
+    let user = User::new(&cluster, "127.0.0.1:0");
+    let file = cluster.dir().join("memory.jsonl");
+    let path = file.to_str().unwrap();
+    let long = "é".repeat(10_000);
     let lines = [
         format!(r#"{{"type":"entity","name":"ada","entityType":"thing","observations":["both","{long}"]}}"#),
         r#"{"type":"entity","name":"../\n","entityType":"thing","observations":[]}"#.to_owned(),

@@ -13,7 +13,8 @@ const WRITERS: usize = 20;
 
 /// Makes one write, and returns the facts that the node has acknowledged. All writers use the same entities.
 async fn write(http: &Http, writer: usize, step: usize) -> Vec<String> {
-    let (name, text) = (format!("topic-{}", step / 5), format!("step {step} of writer {writer}"));
+    let name = format!("topic-{}", step / 5);
+    let text = format!("step {step} of writer {writer}");
     let fact = format!("{name}: {text}");
     match step % 5 {
         0 => {
@@ -86,7 +87,8 @@ async fn concurrent_writers_lose_nothing_in_a_partition() {
 #[tokio::test]
 async fn a_deletion_spares_a_creation_that_it_has_not_seen() {
     let cluster = Cluster::start(2).await;
-    let (west, east) = (&cluster[0].http, &cluster[1].http);
+    let west = &cluster[0].http;
+    let east = &cluster[1].http;
     call(west, "create_entities", json!({ "entities": [entity("ada", &["old"]), entity("bob", &["old"])] })).await;
     cluster.agree().await;
     cluster.partition(&[&[0], &[1]]).await;
@@ -118,13 +120,15 @@ async fn each_argument_of_a_tool_has_a_type() {
 #[tokio::test]
 async fn a_deletion_hides_concurrent_relations_and_two_types_are_a_conflict() {
     let cluster = Cluster::start(2).await;
-    let (west, east) = (&cluster[0].http, &cluster[1].http);
+    let west = &cluster[0].http;
+    let east = &cluster[1].http;
     call(west, "create_entities", json!({ "entities": [entity("ada", &[]), entity("bob", &["old"])] })).await;
     cluster.agree().await;
     cluster.partition(&[&[0], &[1]]).await;
 
     let deleted = post(west, &[], request("delete_entities", json!({ "entityNames": ["bob"] }))).await.ok();
-    let (knows, dangling) = (relation("ada", "knows", "bob"), relation("ada", "seeks", "nobody"));
+    let knows = relation("ada", "knows", "bob");
+    let dangling = relation("ada", "seeks", "nobody");
     call(east, "create_relations", json!({ "relations": [knows, dangling] })).await;
     call(east, "add_observations", json!({ "observations": [{ "entityName": "bob", "contents": ["late"] }] })).await;
     for (http, kind) in [(west, "cat"), (east, "dog")] {

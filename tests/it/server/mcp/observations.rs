@@ -61,7 +61,8 @@ async fn an_item_is_compared_with_the_memory_but_shows_it_only_to_its_readers() 
             assert_eq!(answer.to_string().contains("Oslo"), sees, "{tool}: {answer}");
         }
     }
-    let (mut texts, mut query) = (Vec::new(), String::new());
+    let mut texts = Vec::new();
+    let mut query = String::new();
     for is_last in [false, false, false, true] {
         let page = http.get(&format!("/v1/knowledge?limit=1{query}")).await.ok();
         assert_eq!(page["next"].is_null(), is_last);

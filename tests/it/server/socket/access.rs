@@ -18,7 +18,8 @@ async fn a_token_sees_only_its_documents_and_loses_its_connection_when_it_ends()
     for name in ["things/eu-1", "things/us-1"] {
         http.put(name, json!({})).await.ok();
     }
-    let (busy, idle) = (bearer(http, "busy").await, bearer(http, "idle").await);
+    let busy = bearer(http, "busy").await;
+    let idle = bearer(http, "idle").await;
     let mut peer = Peer::with(http, "", &[("authorization", &busy)]).await;
     for request in
         [docs("jobs"), docs("tokens"), json!({ "kind": "conflicts", "prefix": "jobs/" }), json!({ "kind": "alerts" })]
@@ -93,7 +94,8 @@ async fn a_browser_connects_with_its_cookie_but_not_from_a_foreign_page() {
 #[tokio::test]
 async fn it_works_over_tls_and_the_unix_socket_and_ends_cleanly() {
     let mut cluster = Cluster::start(1).await;
-    let (http, text) = (cluster[0].http.clone(), "x".repeat(1_000_000));
+    let http = cluster[0].http.clone();
+    let text = "x".repeat(1_000_000);
     http.put("things/a", json!({ "text": text })).await.ok();
     let ca = reqwest::Certificate::from_pem(&http.get("/v1/ca").await.body).unwrap();
     let builder = || reqwest::Client::builder().no_proxy().tls_certs_only([ca.clone()]);

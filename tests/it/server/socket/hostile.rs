@@ -33,7 +33,8 @@ async fn a_slow_reader_of_a_huge_subscription_gets_one_window_and_loses_nothing(
     http.put("many/0999", json!({ "n": 1 })).await.ok();
     other.expect(&["update 0999"]).await;
 
-    let (mut peer, mut bytes) = (slow.remove(0), 0);
+    let mut peer = slow.remove(0);
+    let mut bytes = 0;
     while bytes < WINDOW_BYTES {
         let event = peer.frame().await;
         assert_eq!(event["id"], format!("{:04}", peer.seq - 1));
@@ -52,7 +53,8 @@ async fn a_slow_reader_of_a_huge_subscription_gets_one_window_and_loses_nothing(
 #[tokio::test]
 async fn silent_and_stalled_clients_are_closed_and_an_idle_one_stays() {
     let cluster = Cluster::start(1).await;
-    let (http, short) = (&cluster[0].http, "?timeout_ms=1000");
+    let http = &cluster[0].http;
+    let short = "?timeout_ms=1000";
     fill(http, "large", 2, json!({ "text": "x".repeat(WINDOW_BYTES) })).await;
     let mut idle = Peer::with(http, "?timeout_ms=4000", &[]).await;
     let silent = Peer::with(http, short, &[]).await;
@@ -80,7 +82,8 @@ async fn silent_and_stalled_clients_are_closed_and_an_idle_one_stays() {
 async fn a_flood_is_slowed_down_and_bad_frames_close_their_connection() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
-    let (mut flooder, start) = (Peer::open(http).await, Instant::now());
+    let mut flooder = Peer::open(http).await;
+    let start = Instant::now();
     for _ in 0..300 {
         flooder.socket.feed(Message::Ping(Default::default())).await.unwrap();
     }

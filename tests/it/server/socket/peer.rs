@@ -55,7 +55,8 @@ impl Peer {
             }
         };
         if frame["type"] == "event" {
-            (self.seq, self.position) = (self.seq + 1, frame["position"].as_str().unwrap().to_owned());
+            self.seq = self.seq + 1;
+            self.position = frame["position"].as_str().unwrap().to_owned();
             assert_eq!(frame["seq"], self.seq);
         }
         frame

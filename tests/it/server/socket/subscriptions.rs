@@ -55,7 +55,8 @@ async fn subscriptions_share_a_connection_and_send_the_state_and_then_changes() 
 #[tokio::test]
 async fn a_star_selects_documents_or_gets_an_error() {
     let cluster = Cluster::start(1).await;
-    let (node, http) = (&cluster[0], &cluster[0].http);
+    let node = &cluster[0];
+    let http = &cluster[0].http;
     for name in ["jobs/*/state", "jobs/7/log", "jobs/7/state"] {
         http.put(name, json!({})).await.ok();
     }
@@ -84,7 +85,8 @@ async fn a_star_selects_documents_or_gets_an_error() {
 #[tokio::test]
 async fn a_position_resumes_exactly_at_its_node_and_gives_a_gap_elsewhere() {
     let mut cluster = Cluster::start(2).await;
-    let (http, things) = (cluster[0].http.clone(), docs("things"));
+    let http = cluster[0].http.clone();
+    let things = docs("things");
     fill(&http, "things", 3, json!({ "n": 0 })).await;
     let mut first = Peer::open(&http).await;
     first.subscribe(things.clone()).await;
@@ -121,14 +123,16 @@ async fn a_position_resumes_exactly_at_its_node_and_gives_a_gap_elsewhere() {
 #[ignore = "slow"]
 async fn conflicts_and_alerts_follow_a_partition_and_a_clock_refuses_a_node_that_is_behind() {
     let cluster = ConflictCluster::start().await;
-    let (http, alerts) = (cluster.http(WEST), json!({ "kind": "alerts" }));
+    let http = cluster.http(WEST);
+    let alerts = json!({ "kind": "alerts" });
     cluster.0.voters(3).await;
     cluster.schema("things", MANUAL).await;
     let mut alerted = Peer::open(http).await;
     alerted.subscribe(alerts.clone()).await;
     assert_eq!(alerted.expect(&["alerts"]).await["alerts"], json!([]));
     alerted.expect(&["synced"]).await;
-    let (calm, conflicts) = (alerted.position.clone(), json!({ "kind": "conflicts", "prefix": "things/" }));
+    let calm = alerted.position.clone();
+    let conflicts = json!({ "kind": "conflicts", "prefix": "things/" });
     let mut live = Peer::open(http).await;
     live.subscribe(conflicts.clone()).await;
     live.expect(&["synced"]).await;
@@ -173,7 +177,8 @@ async fn conflicts_and_alerts_follow_a_partition_and_a_clock_refuses_a_node_that
 async fn a_document_over_the_limit_ends_a_subscription_with_a_final_error() {
     let cluster = Cluster::start(1).await;
     // A control character takes six bytes in JSON. So each field has 6 MB.
-    let (http, text) = (&cluster[0].http, "\u{1}".repeat(1_000_000));
+    let http = &cluster[0].http;
+    let text = "\u{1}".repeat(1_000_000);
     http.put("large/a", json!({ "a": text })).await.ok();
     http.ops("large/a", json!([{ "field": "b", "set": text }])).await.ok();
     let session = Client::new(&cluster[0].ready.api).unwrap().session(Default::default());
@@ -189,7 +194,8 @@ async fn a_document_over_the_limit_ends_a_subscription_with_a_final_error() {
 #[tokio::test]
 async fn large_events_of_many_subscriptions_arrive_once_and_in_order() {
     let cluster = Cluster::start(1).await;
-    let (http, text) = (&cluster[0].http, "é".repeat(50_000));
+    let http = &cluster[0].http;
+    let text = "é".repeat(50_000);
     fill(http, "large", 3, json!({ "text": text })).await;
     let mut peer = Peer::open(http).await;
     for sub in 0..6 {
@@ -222,7 +228,8 @@ async fn a_changes_subscription_sends_no_state_and_merges_changes() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
     fill(http, "things", 3, json!({ "n": 0 })).await;
-    let (mut peer, request) = (Peer::open(http).await, json!({ "sub": "c", "kind": "changes", "prefix": "things/" }));
+    let mut peer = Peer::open(http).await;
+    let request = json!({ "sub": "c", "kind": "changes", "prefix": "things/" });
     peer.subscribe(request.clone()).await;
     peer.expect(&["synced"]).await;
     fill(http, "things", 100, json!({ "n": 1 })).await;

@@ -16,7 +16,9 @@ const REGISTERS_MAX: usize = 40;
 impl TestCluster {
     fn lower_limits(&mut self) {
         for limits in self.nodes.iter_mut().map(|node| &mut node.replica.config.limits) {
-            (limits.registers, limits.registers_max, limits.away_ms) = (8, REGISTERS_MAX, 5_000);
+            limits.registers = 8;
+            limits.registers_max = REGISTERS_MAX;
+            limits.away_ms = 5_000;
         }
         self.nodes.iter_mut().for_each(|node| node.replica.config.replace_voters_after_ms = 5_000);
     }
@@ -38,7 +40,8 @@ impl TestCluster {
     fn claim(&mut self, node: usize, n: usize) -> QuorumRequest {
         let take = Take { holder: "w".into(), lease: Duration::from_secs(9), request: RequestId(self.next_request) };
         assert!(!self.task(node, n).unwrap().0);
-        let (tests, set) = (vec![("state".into(), None)], vec![("state".into(), Some(json!("claimed")))]);
+        let tests = vec![("state".into(), None)];
+        let set = vec![("state".into(), Some(json!("claimed")))];
         self.ask_of(&Decision { tests, set, take: Some(take), ..Decision::default() })
     }
 

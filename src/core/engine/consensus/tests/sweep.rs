@@ -375,7 +375,8 @@ fn a_late_answer_does_not_count_for_the_next_registers() {
     let node = world.until_pass();
     let before = world.replica(node).ballots().acceptor().len();
     let version = world.replica(node).ballots().voters().unwrap().version;
-    let (voter, first) = (world.id(2), "guard/earlier".to_owned());
+    let voter = world.id(2);
+    let first = "guard/earlier".to_owned();
     let late = BallotMessage::Agreed { version, store: world.store(2), first, registers: Vec::new() };
     let now = world.now;
     world.nodes[node].replica.drive(now, |consensus, cx| consensus.handle_message(voter, late, cx));
@@ -390,7 +391,8 @@ impl TestCluster {
     pub(super) fn live_without_documents(&mut self, is_cut: impl Fn(usize, usize) -> bool, steps: usize) {
         for _ in 0..steps {
             while let Some(((from, to), wire)) = self.wires.iter_mut().find(|(_, wire)| !wire.is_empty()) {
-                let (from, to) = (*from, *to);
+                let from = *from;
+                let to = *to;
                 // The second byte is the kind of the message. These kinds carry batches and cells.
                 if is_cut(from, to) && [4, 8, 9, 12].contains(&wire[0].1[1]) {
                     wire.pop_front();
@@ -444,7 +446,8 @@ fn a_voter_with_another_store_returns_only_when_it_knows_the_voters() {
     world.set(leader, &format!("members/{peer}"), "acceptor", StoreId([7; 16]).to_string());
     let version = world.replica(leader).ballots().voters().unwrap().version;
     for (known, begins) in [(version - 1, false), (version, true)] {
-        let (replica, now) = (&mut world.nodes[leader].replica, world.now);
+        let replica = &mut world.nodes[leader].replica;
+        let now = world.now;
         replica.peers.get_mut(&peer).unwrap().voters = known;
         replica.drive(now, Consensus::adjust_voters);
         assert_eq!(replica.ballots().due_us() < u64::MAX, begins);
@@ -476,7 +479,8 @@ fn a_change_of_voters_ends_although_the_voters_are_full() {
 fn a_former_voter_removes_its_registers_in_steps_before_it_returns() {
     let mut world = settled(3);
     let held = RegisterRecord { promised: ballot(1, 1), accepted: None };
-    let (now, former) = (world.now, world.id(2));
+    let now = world.now;
+    let former = world.id(2);
     let replica = &mut world.nodes[2].replica;
     (0..5_000).for_each(|n| replica.consensus.acceptor.restore(&format!("guard/{n:04}"), held.clone()));
     let known = replica.ballots().voters().unwrap();
@@ -502,7 +506,8 @@ fn a_lock_is_freed_only_when_the_freed_clock_covers_the_writes_of_its_holder() {
     let mut world = world();
     let token = world.take(0, "l", acquire(1));
     world.set(0, "notes/1", "n", 1);
-    let (writer, seq) = (world.replica(0).id(), world.replica(0).own_seq());
+    let writer = world.replica(0).id();
+    let seq = world.replica(0).own_seq();
     let mut next = world.replica(0).sessions().hand_over(&SessionToken::default(), None);
     // A write on a lost disk must not keep the register for ever.
     next.writes.merge(&SessionToken::of_write(7, 7));

@@ -156,7 +156,8 @@ fn stalled_vote(fallback: &str) -> TestCluster {
 
 /// The status and the shown value. The list and a read must agree.
 fn shown(world: &TestCluster, node: usize) -> (&'static str, Json) {
-    let (conflict, value) = (&world.replica(node).conflicts().of("things/1")[0], &world.get(node, "things/1")["f"]);
+    let conflict = &world.replica(node).conflicts().of("things/1")[0];
+    let value = &world.get(node, "things/1")["f"];
     assert_eq!(conflict.value.as_ref(), Some(value));
     (conflict.status.name(), value.clone())
 }

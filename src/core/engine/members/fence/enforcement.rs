@@ -92,7 +92,8 @@ impl Fences {
             self.reported.insert(slot, reported);
         }
         self.by_slot.insert(slot, fence.clone());
-        let (text, Fence { seq, by, state, .. }) = (replica.into(), fence);
+        let text = replica.into();
+        let Fence { seq, by, state, .. } = fence;
         out.lift_incidents(|incident| matches!(incident, Incident::Fenced { replica, .. } if *replica == text));
         match state {
             FenceState::Fenced => out.raise(Incident::Fenced { replica: text, seq, by }, now),

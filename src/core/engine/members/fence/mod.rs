@@ -109,7 +109,8 @@ impl Fences {
     ) -> Self {
         let unstored = wrote.insert(own.id.incarnation).then_some(own.id.incarnation);
         let (by_slot, frozen, reported, released) = Default::default();
-        let (own, quarantine) = ((own.id, own.slot), Quarantine::load(quarantine));
+        let own = (own.id, own.slot);
+        let quarantine = Quarantine::load(quarantine);
         Self { own, by_slot, frozen, quarantine, reported, released, wrote, unstored }
     }
 

@@ -158,7 +158,8 @@ fn discarded_writes_are_lost_and_their_node_rebuilds_its_store_from_peers() {
         world.nodes[FENCED].events.iter().any(|event| matches!(event, Event::Incident(Incident::Discarded { .. })))
     );
     // At its next start the node finds that it cannot keep its store.
-    let (node, disk) = (world.id(FENCED), world.disk(FENCED));
+    let node = world.id(FENCED);
+    let disk = world.disk(FENCED);
     assert!(load(&disk).unwrap().discarded(&node).unwrap().contains("after seq"));
     assert_eq!(load(&world.disk(0)).unwrap().discarded(&world.id(0)), None);
     world.damaged = Some(crate::engine::Loaded::default());

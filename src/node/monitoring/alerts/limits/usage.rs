@@ -109,7 +109,8 @@ pub fn watch_limits(alerts: &Alerts, measure: impl Fn() -> Vec<Usage> + Send + '
 }
 
 pub(crate) fn inspect(monitor: &Monitor, counts: &mut Counts) -> Vec<Condition> {
-    let (gauges, mut all) = (&monitor.alerting.limits, monitor.node.look(|replica| of_replica(replica, counts)));
+    let gauges = &monitor.alerting.limits;
+    let mut all = monitor.node.look(|replica| of_replica(replica, counts));
     all.extend(of_host(monitor).chain(snapshots(monitor)).chain(capacities(monitor)));
     let [items, bytes] = monitor.fleet.knowledge.known().usage();
     let counted = [
@@ -125,7 +126,8 @@ pub(crate) fn inspect(monitor: &Monitor, counts: &mut Counts) -> Vec<Condition> 
     all.extend(gauges.of_api.lock().iter().flat_map(|measure| measure()));
     // A later entry replaces an earlier one, here and in the evaluator.
     all.sort_by(|a, b| a.share().total_cmp(&b.share()));
-    let (conditions, mut fullest) = (all.iter().filter_map(Usage::condition).collect(), BTreeMap::new());
+    let conditions = all.iter().filter_map(Usage::condition).collect();
+    let mut fullest = BTreeMap::new();
     fullest.extend(all.into_iter().map(|usage| (usage.limit, usage)));
     *gauges.fullest.lock() = fullest;
     conditions
@@ -149,7 +151,8 @@ fn of_host(monitor: &Monitor) -> impl Iterator<Item = Usage> {
 }
 
 fn of_replica(replica: &Replica, counts: &Counts) -> Vec<Usage> {
-    let (state, limits) = (replica.state(), &replica.config().limits);
+    let state = replica.state();
+    let limits = &replica.config().limits;
     let sizes: BTreeMap<&str, usize> = state.collections().collect();
     let size = |collection: &str| sizes.get(collection).copied().unwrap_or_default();
     let mut all = vec![
@@ -180,11 +183,14 @@ fn of_replica(replica: &Replica, counts: &Counts) -> Vec<Usage> {
 
 /// Decodes only one field of each VM.
 fn snapshots(monitor: &Monitor) -> Vec<Usage> {
-    let (prefix, mut all, mut after) = (format!("{}/", vms::COLLECTION), Vec::new(), None::<String>);
+    let prefix = format!("{}/", vms::COLLECTION);
+    let mut all = Vec::new();
+    let mut after = None::<String>;
     for _ in 0..SCANNED_MAX.div_ceil(PAGE) {
         let replica = monitor.node.inner.replica.read();
         let page: Vec<_> = replica.state().visible(&prefix, after.as_deref()).take(PAGE).collect();
-        let (schema, table) = (replica.schemas().of(vms::COLLECTION).0, replica.state().replica_table());
+        let schema = replica.schemas().of(vms::COLLECTION).0;
+        let table = replica.state().replica_table();
         for (name, document) in &page {
             if let FieldValue::Plain(Json::Array(taken)) = FieldValue::of(document, "snapshots", schema, table) {
                 all.push(Limit::Snapshots.at(taken.len(), vms::PARTS_MAX).of(name.to_string()));

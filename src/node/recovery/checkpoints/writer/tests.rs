@@ -59,7 +59,8 @@ async fn node_with_writer(dir: &Path) -> (Node, Writer) {
 #[tokio::test]
 async fn only_a_changed_document_or_a_bad_file_needs_a_new_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
-    let ((node, writer), mut series) = (node_with_writer(dir.path()).await, Series::default());
+    let (node, writer) = node_with_writer(dir.path()).await;
+    let mut series = Series::default();
     let data = node.data();
     assert!(!writer.confirm_last(data, &mut series).await, "there is no checkpoint yet");
     // The node's own writes, such as the signed head of its audit, can come at any time.
@@ -96,7 +97,8 @@ async fn only_a_changed_document_or_a_bad_file_needs_a_new_checkpoint() {
 #[tokio::test]
 async fn a_checkpoint_that_asks_nobody_has_no_registers_but_keeps_its_quorum() {
     let dir = tempfile::tempdir().unwrap();
-    let ((node, writer), mut series) = (node_with_writer(dir.path()).await, Series::default());
+    let (node, writer) = node_with_writer(dir.path()).await;
+    let mut series = Series::default();
     for wait in [Some(Duration::ZERO), None, Some(Duration::ZERO)] {
         let view = writer.create(node.data(), &mut series, wait).await.unwrap();
         let header = writer.destination.reading(&view).await.unwrap().chain(checkpoint::Chain::verify).await.unwrap();
